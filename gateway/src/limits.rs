@@ -108,9 +108,6 @@ pub const SURVEY_PAUSE_MIN: Duration = Duration::from_millis(200);
 /// gateway reports that it is not ready.
 pub const UNCONFIRMED_MAX: Duration = Duration::from_secs(5);
 
-/// How long a connection for overlapping probes stays open after the primary has become fast again.
-pub const SPARE_PROBER_LIFETIME: Duration = Duration::from_secs(60);
-
 /// How long a round of probes waits for a slow server before it decides without it.
 pub const SURVEY_PATIENCE: Duration = Duration::from_secs(1);
 
@@ -167,6 +164,16 @@ pub(crate) const STALL_KEEPALIVE_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long one call on an admin connection may take.
 pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long one of the gateway's own connections stays open without a call, unless it is kept in
+/// reserve for a full server.
+pub const OWN_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(20);
+
+/// Pause between two searches for idle connections of the gateway's own.
+pub(crate) const IDLE_SEARCH_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a periodic call waits for another one, before it takes a further connection.
+pub(crate) const PERIODIC_TURN_WAIT: Duration = Duration::from_millis(100);
 
 /// How long the gateway shares its open admin connections after the server has refused a new one,
 /// before it tries again.
@@ -229,6 +236,9 @@ pub const ERROR_LOOK_BYTES: usize = 4 * 1024;
 
 /// Admin connections per gateway, unless configured.
 pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
+
+/// Highest value of `admin_connections`.
+pub const ADMIN_CONNECTIONS_MAX: usize = 64;
 
 /// Maximum number of admissions in one call to the server.
 pub const BATCH_REQUESTS_MAX: usize = 64;

@@ -23,7 +23,7 @@ use crate::fence::continuity::Term;
 use crate::fence::limits::TICKETS_PER_SESSION_MAX;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::limits::{PRIMARY_WAIT, SERVER_CONNECTIONS_ASSUMED};
+use crate::limits::{IDLE_SEARCH_PAUSE, PRIMARY_WAIT, SERVER_CONNECTIONS_ASSUMED};
 use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
 use crate::net::listen::{Entrance, Peer, Serving};
@@ -73,6 +73,14 @@ pub trait Backend: Sized + Send + Sync + 'static {
 
     /// Takes over the state that must outlast a configuration reload or a change of the primary.
     fn inherit(_admin: &mut Self::Admin, _earlier: &Self::Admin) {}
+
+    /// Shares the connections of a predecessor whose sessions continue on the same server, if both
+    /// log in alike. Otherwise each reload would add a set of connections.
+    fn share_connections(_admin: &Self::Admin, _earlier: &Self::Admin) {}
+
+    /// Closes idle connections. Only the instance `newest`, which serves new clients, and those
+    /// instances that share its connections keep a reserve.
+    fn close_idle(admin: &Self::Admin, newest: &Self::Admin) -> impl Future<Output = ()> + Send;
 
     /// Checks that the server is reachable and its fence is usable.
     fn ping(admin: &Self::Admin) -> impl Future<Output = Result<(), CallError>> + Send;
@@ -254,23 +262,44 @@ impl<S: Backend> Gateway<S> {
     }
 
     fn accept(self: Arc<Gateway<S>>, entrance: Entrance) -> Serving {
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(Newest {
-            gateway: Arc::downgrade(&self),
-            phase: entrance.phase.clone(),
-        });
+        self.become_newest(entrance.phase.clone());
         Box::pin(async move {
             let serve_client = |stream, peer| S::serve_client(Arc::clone(&self), stream, peer);
             let most = self.connections + S::SPARE_CONNECTIONS;
             let accept = accept::serve(entrance, most, self.as_ref(), serve_client);
             let chores = async {
-                S::maintain(&self).await;
-                std::future::pending().await
+                tokio::join!(S::maintain(&self), self.keep_closing_idle());
             };
             tokio::select! {
                 () = accept => {}
                 () = chores => {}
             }
         })
+    }
+
+    fn become_newest(self: &Arc<Gateway<S>>, phase: watch::Sender<Phase>) {
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        // If the server has changed, the process has stopped the predecessor instead.
+        if let Some(earlier) = newest.as_ref()
+            && matches!(*earlier.phase.borrow(), Phase::Replaced)
+            && let Some(earlier) = earlier.gateway.upgrade()
+        {
+            S::share_connections(&self.admin, &earlier.admin);
+        }
+        let gateway = Arc::downgrade(self);
+        *newest = Some(Newest { gateway, phase });
+    }
+
+    /// Closes this instance's idle connections to the server, until the future is dropped.
+    async fn keep_closing_idle(&self) {
+        loop {
+            tokio::time::sleep(IDLE_SEARCH_PAUSE).await;
+            let newest = {
+                let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+                newest.as_ref().and_then(|it| it.gateway.upgrade())
+            };
+            S::close_idle(&self.admin, &newest.as_deref().unwrap_or(self).admin).await;
+        }
     }
 
     /// Holds a new client until there is a primary server, and returns the gateway instance for

@@ -119,6 +119,14 @@ impl Backend for Mysql {
         admin.abandoned = earlier.abandoned.clone();
     }
 
+    fn share_connections(admin: &Admin, earlier: &Admin) {
+        admin.share_connections(earlier);
+    }
+
+    async fn close_idle(admin: &Admin, newest: &Admin) {
+        admin.close_idle(newest);
+    }
+
     async fn ping(admin: &Admin) -> Result<(), CallError> {
         admin.ping().await
     }

@@ -145,6 +145,14 @@ impl Backend for Postgres {
         admin.inherit(earlier);
     }
 
+    fn share_connections(admin: &Admin, earlier: &Admin) {
+        admin.share_connections(earlier);
+    }
+
+    async fn close_idle(admin: &Admin, newest: &Admin) {
+        admin.close_idle(newest).await;
+    }
+
     async fn ping(admin: &Admin) -> Result<(), CallError> {
         admin.ping().await
     }

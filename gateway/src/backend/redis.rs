@@ -105,6 +105,10 @@ impl Backend for Redis {
         Ok(Arc::new(Admin::new(redis, link::target(redis)?, telemetry)))
     }
 
+    async fn close_idle(admin: &Arc<Admin>, newest: &Arc<Admin>) {
+        admin.close_idle(Arc::ptr_eq(admin, newest));
+    }
+
     async fn ping(admin: &Arc<Admin>) -> Result<(), CallError> {
         admin.ping().await
     }

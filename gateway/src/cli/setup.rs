@@ -188,6 +188,7 @@ impl SetupArgs {
         planned: &Database<'_>,
     ) -> Result<Vec<Finding>, Failure> {
         let mut notes = planned.side_effects()?;
+        notes.extend(planned.low_connection_limit()?);
         if self.name.is_some() && matches!(config.upstream, Upstream::Mysql(_)) {
             notes.push(Finding::note(SHARED_FENCE, None));
         }

@@ -17,6 +17,7 @@ mod note;
 mod primary;
 mod primary_probe;
 mod reachability;
+mod shared;
 mod survey;
 
 use std::sync::Arc;

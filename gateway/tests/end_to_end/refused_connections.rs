@@ -1,6 +1,9 @@
 //! A server that refuses the gateway's new connections, because it is full or the password has
 //! changed, and serves the open ones as before. Holders and other clients must not notice.
 
+#[cfg(target_os = "linux")]
+mod idle;
+
 use std::path::Path;
 use std::sync::Arc;
 

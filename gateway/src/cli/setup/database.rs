@@ -18,6 +18,12 @@ use crate::telemetry::findings::Finding;
 /// The characters of a database's or user's name that a URL encodes.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
 
+/// The number of gateways in the production set-up: one on each of three machines.
+const GATEWAYS_ASSUMED: usize = 3;
+
+/// A gateway's connections for probing the server and for checking the fence.
+const PROBING_CONNECTIONS: usize = 2;
+
 const TRUST_REMEDY: &str =
     "As root, or through your provider:\nset global log_bin_trust_function_creators = on;";
 
@@ -143,6 +149,29 @@ impl<'a> Database<'a> {
             Server::Postgres(it) => self.call(postgres::check::before_install(it, admin)),
             Server::Mysql(it) => self.call(mysql::survey::before_install(it, admin)),
         }
+    }
+
+    /// Returns a note if busy gateways alone could fill the server.
+    pub(super) fn low_connection_limit(&self) -> Result<Option<Finding>, Failure> {
+        let (limit, for_calls) = match self.server {
+            Server::Postgres(it) => (
+                self.call(postgres::survey::connection_limit(it, self.admin))?,
+                2 * it.admin_connections + 3,
+            ),
+            Server::Mysql(it) => (
+                self.call(mysql::survey::connection_limit(it, self.admin))?,
+                4 * it.admin_connections + 5,
+            ),
+        };
+        let need = GATEWAYS_ASSUMED * (for_calls + PROBING_CONNECTIONS);
+        let what = format!(
+            "the server allows {limit} connections, and {GATEWAYS_ASSUMED} busy gateways can open \
+             {need} of their own, beside those of their clients. An idle gateway keeps at most \
+             three"
+        );
+        let remedy = "raise the server's max_connections, or lower `admin_connections` in each \
+                      gateway.toml";
+        Ok((limit < need).then(|| Finding::note(what, Some(remedy.into()))))
     }
 
     /// Fails as the installation would for a backup, but before any file is written.

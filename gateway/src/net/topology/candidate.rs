@@ -8,7 +8,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::choice::Report;
-use super::{Probe, Prober, Topology};
+use super::shared::SharedProber;
+use super::{Probe, Prober as _, Role, Topology};
 use crate::config::Endpoint;
 use crate::limits::{ADDRESS_PATIENCE, SURVEY_PAUSE, SURVEY_TIMEOUT};
 use crate::net::tasks::SpawnBoxed as _;
@@ -47,7 +48,7 @@ pub(super) struct Probed {
 }
 
 struct Link {
-    prober: Box<dyn Prober>,
+    prober: SharedProber,
     opened: Instant,
 }
 
@@ -85,6 +86,15 @@ impl Candidate {
                     ..
                 }
             )
+    }
+
+    /// Returns the connection, if its last probe found a server that takes writes.
+    pub(super) fn writable_connection(&self) -> Option<&SharedProber> {
+        let (Report::Answered(probe) | Report::Lingering(probe)) = &self.report else {
+            return None;
+        };
+        let link = self.link.as_ref().filter(|_| probe.role == Role::Primary)?;
+        Some(&link.prober)
     }
 
     /// Whether this is an address of the given host.
@@ -210,7 +220,7 @@ async fn probe(
 }
 
 async fn open(topology: &dyn Topology, endpoint: &Endpoint) -> Result<(Link, Probe), CallError> {
-    let mut prober = topology.connect(endpoint).await?;
+    let mut prober = SharedProber::new(topology.connect(endpoint).await?);
     let probe = prober.probe().await?;
     let opened = Instant::now();
     Ok((Link { prober, opened }, probe))

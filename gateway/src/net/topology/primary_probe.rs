@@ -1,9 +1,10 @@
 //! Probes the primary several times a second, if another server could replace it. Sessions learn
 //! here which term is in effect; [`crate::fence::continuity`] explains terms.
 //!
-//! The probes have connections and a loop of their own, so that a slow standby or name service does
-//! not end a term. A server that answers in time needs one connection. A slower one gets as many as
-//! it takes to send a probe at each interval, because a probe's lifetime counts from its request.
+//! The probes have a loop of their own, so that a slow standby or name service does not end a term.
+//! While the server answers in time, they use the survey's connection. A slower server gets as many
+//! connections as it takes to send a probe at each interval, because a probe's lifetime counts from
+//! its request.
 //!
 //! While the primary is stalled, only the survey opens connections. MariaDB counts each abandoned
 //! one towards `max_connect_errors`, and then blocks the gateway's machine.
@@ -19,10 +20,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::choice::{Choice, Found};
+use super::shared::{Offer, SharedProber};
 use super::{Primary, Prober, Role, Topology};
 use crate::fence::continuity::{Continuity, Term};
 use crate::fence::limits::{PROBE_INTERVAL, PROBE_LATENCY_MAX, PROBES_IN_FLIGHT_MAX};
-use crate::limits::{RECONNECT_PAUSE, SPARE_PROBER_LIFETIME, SURVEY_TIMEOUT, UNCONFIRMED_MAX};
+use crate::limits::{OWN_CONNECTION_IDLE_MAX, RECONNECT_PAUSE, SURVEY_TIMEOUT, UNCONFIRMED_MAX};
 use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 
@@ -34,6 +36,7 @@ const READ_ONLY: &str = "the server is read-only";
 pub(crate) struct PrimaryProbe {
     is_required: AtomicBool,
     seen: watch::Sender<Seen>,
+    pub(super) offer: Offer,
 }
 
 /// The results of the probes of the primary.
@@ -52,6 +55,13 @@ struct Seen {
     answered: Duration,
 }
 
+/// The connection for a probe.
+enum Kept {
+    Shared(SharedProber),
+    /// A connection of the probes' own, or `None` to open one.
+    Own(Option<Box<dyn Prober>>),
+}
+
 /// A probe that has not found the primary writable.
 struct Failure {
     reason: String,
@@ -60,7 +70,8 @@ struct Failure {
 
 /// A probe that has found the primary writable.
 struct Writable {
-    prober: Box<dyn Prober>,
+    /// The probe's connection, unless that is the survey's.
+    prober: Option<Box<dyn Prober>>,
     asked: Duration,
 }
 
@@ -184,7 +195,7 @@ impl PrimaryProbe {
                 Some(Ok(probed)) = probes.join_next() => match probed {
                     Ok(Writable { prober, asked }) => {
                         self.saw_writable(found, asked);
-                        idle.push((prober, Instant::now()));
+                        idle.extend(prober.map(|it| (it, Instant::now())));
                     }
                     Err(failure) => {
                         tracing::debug!(
@@ -192,17 +203,25 @@ impl PrimaryProbe {
                             "a check that the database is still the primary failed; retrying"
                         );
                         self.saw_failure(failure);
+                        self.offer.set(None);
                         grows_from = Instant::now() + RECONNECT_PAUSE;
                     }
                 },
                 () = sleep_until(next) => {
                     next = Instant::now() + PROBE_INTERVAL;
-                    idle.retain(|(_, used)| used.elapsed() < SPARE_PROBER_LIFETIME);
+                    idle.retain(|(_, used)| used.elapsed() < OWN_CONNECTION_IDLE_MAX);
                     let may_grow =
                         probes.len() < PROBES_IN_FLIGHT_MAX && grows_from <= Instant::now();
                     let may_connect = (probes.is_empty() || may_grow) && !primary.is_silent();
-                    if self.is_required() && (!idle.is_empty() || may_connect) {
-                        let kept = idle.pop().map(|(prober, _)| prober);
+                    // Waiting for the survey's query could double a slow server's latency.
+                    let is_fast = self.latency() < PROBE_INTERVAL;
+                    let shares = probes.is_empty() && (is_fast || idle.is_empty());
+                    let shared = self.offer.get(found).filter(|_| shares);
+                    if self.is_required() && (shared.is_some() || !idle.is_empty() || may_connect) {
+                        let kept = match shared {
+                            Some(prober) => Kept::Shared(prober),
+                            None => Kept::Own(idle.pop().map(|(prober, _)| prober)),
+                        };
                         probes.spawn_boxed(probe(Arc::clone(topology), found.clone(), kept));
                     }
                 }
@@ -252,18 +271,17 @@ async fn next_primary(choices: &mut watch::Receiver<Choice>, current: Option<&Fo
 
 /// Probes the primary once. Unless it is writable, returns the reason and drops the connection: a
 /// new connection may be routed elsewhere, or get other default settings.
-async fn probe(
-    topology: Arc<dyn Topology>,
-    found: Found,
-    kept: Option<Box<dyn Prober>>,
-) -> Result<Writable, Failure> {
+async fn probe(topology: Arc<dyn Topology>, found: Found, kept: Kept) -> Result<Writable, Failure> {
     let probing = async {
-        let mut prober = match kept {
-            Some(prober) => prober,
-            None => topology.connect(&found.endpoint).await?,
+        let (mut prober, is_own): (Box<dyn Prober>, _) = match kept {
+            Kept::Shared(prober) => (Box::new(prober), false),
+            Kept::Own(Some(prober)) => (prober, true),
+            Kept::Own(None) => (topology.connect(&found.endpoint).await?, true),
         };
         let asked = boot_time();
-        Ok((prober.probe().await?, Writable { prober, asked }))
+        let answer = prober.probe().await?;
+        let prober = is_own.then_some(prober);
+        Ok((answer, Writable { prober, asked }))
     };
     let probed = timeout(SURVEY_TIMEOUT, probing).await;
     let answer = |reason: &str| Failure {

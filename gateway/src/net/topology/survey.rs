@@ -132,7 +132,8 @@ impl Survey {
         is_watched.then(|| earlier.unwrap_or_else(|| Reachability::watch(used)))
     }
 
-    /// Tells the primary's [`PrimaryProbe`] what the last round found about the other servers.
+    /// Tells the primary's [`PrimaryProbe`] what the last round found about the other servers, and
+    /// offers it the connection to the primary.
     fn inform(&self, primary_probe: &PrimaryProbe) {
         let several = || self.has_several_servers().then_some(true);
         // While no server has answered, as after a reload in a stall, the last decision stands.
@@ -141,6 +142,15 @@ impl Survey {
         }
         if let Some(asked) = self.others_were_down_at() {
             primary_probe.saw_no_rival(asked);
+        }
+        if let Some(Choice::Primary(found)) = &self.last
+            && let Some(used) = self
+                .candidates
+                .iter()
+                .find(|it| it.endpoint == found.endpoint)
+            && let Some(prober) = used.writable_connection()
+        {
+            primary_probe.offer.set(Some((found, prober)));
         }
     }
 

@@ -108,6 +108,12 @@ fn a_check_changes_nothing(site: &Site, bare: &Machine) {
     }
     let said = bare.setup(0, &["--check", "--fenced-user=job"]);
     assert_says(&said, "the database is ready");
+    assert!(!said.contains("busy gateways"));
+    site.sql(site.kind.choose(
+        "alter database shop connection limit 25",
+        "set global max_connections = 25",
+    ));
+    assert_says(&bare.setup(0, &check), "the server allows 25 connections");
     assert!(site.roles().is_empty() && machine.files().is_empty() && !bare.file("").exists());
 }
 

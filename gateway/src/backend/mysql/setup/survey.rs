@@ -101,6 +101,17 @@ pub(crate) async fn installed(
     })
 }
 
+/// Returns the number of connections that the server allows.
+pub(crate) async fn connection_limit(
+    config: &MysqlConfig,
+    admin_url: &str,
+) -> Result<usize, InstallError> {
+    let mut admin = connect(config, admin_url).await?;
+    let mut limit: Vec<usize> = admin.rows("select @@max_connections", ()).await?;
+    admin.disconnect().await;
+    Ok(limit.pop().unwrap_or(0))
+}
+
 /// Returns the reason why jobs cannot use this user, if there is one.
 pub(crate) async fn job_user(
     config: &MysqlConfig,

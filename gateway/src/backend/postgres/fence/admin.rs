@@ -17,7 +17,7 @@ mod sweeping;
 mod values;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
 use lockd_protocol::types::Token;
@@ -29,7 +29,7 @@ use tokio_postgres::{Client, Row};
 
 use self::batches::Batches;
 pub(crate) use self::calls::Call;
-use self::links::{Lenders, Link, forsake, is_busy};
+use self::links::{Link, Links, forsake, is_busy};
 pub(crate) use self::values::{columns, get, server_error, signed};
 use self::values::{ends_connection, mark};
 use super::incarnation::{Backend, Incarnation};
@@ -42,7 +42,7 @@ use crate::backend::postgres::wire::upstream;
 use crate::config::{PostgresConfig, current_password, machine_role};
 use crate::fence::admission::Era;
 use crate::fence::set::VerifiedTicket;
-use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::limits::{ADMIN_CALL_TIMEOUT, ADMIN_CONNECTIONS_MAX};
 use crate::net::tasks;
 use crate::net::upstream::{CallError, Target};
 pub use crate::telemetry::Mark;
@@ -89,8 +89,8 @@ pub(crate) struct Identity {
 
 /// The pool of the gateway's own connections.
 pub struct Admin {
-    links: Vec<Mutex<Link>>,
-    lenders: Lenders,
+    /// A predecessor's links, or else ones that are created on first use.
+    links: OnceLock<Arc<Links>>,
     batches: Batches,
     pub(super) passes: RememberedPasses,
     roster: Arc<std::sync::Mutex<Roster>>,
@@ -104,14 +104,8 @@ pub struct Admin {
 
 impl Admin {
     pub(crate) fn new(config: &PostgresConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
-        // The gateway's own database connections are opened on demand. `Admin::link` chooses one
-        // for each call.
-        let links = (0..2 * config.admin_connections + 3)
-            .map(|_| Mutex::default())
-            .collect();
         Admin {
-            links,
-            lenders: Lenders::default(),
+            links: OnceLock::new(),
             batches: Batches::default(),
             passes: RememberedPasses::default(),
             roster: Arc::default(),
@@ -421,8 +415,10 @@ impl Admin {
     /// Chooses the gateway's database connection for a call, by the kind of call and the pid of the
     /// session's backend.
     fn link(&self, pid: i32, call: Call) -> Result<&Mutex<Link>, CallError> {
-        let each = self.config.admin_connections;
-        let own = pid.unsigned_abs() as usize % each.max(1);
+        // Gateway instances share their links, so each index serves the same kind of call whatever
+        // the value of `admin_connections` is.
+        let (links, each) = (&self.links().all, ADMIN_CONNECTIONS_MAX);
+        let own = pid.unsigned_abs() as usize % self.config.admin_connections.max(1);
         let place = match call {
             // Evictions of stale writers use separate connections because they are slow. They may
             // safely be repeated or arrive late, so they need not be ordered with a session's other
@@ -434,13 +430,10 @@ impl Admin {
             }
             // Clients without a ticket need these calls too, and must not queue behind admissions.
             // Neither call changes the rows of a live backend, so their order does not matter.
-            Call::Identify | Call::FindPin if self.links.get(own).is_some_and(is_busy) => {
-                2 * each + 2
-            }
+            Call::Identify | Call::FindPin if links.get(own).is_some_and(is_busy) => 2 * each + 2,
             _ => own,
         };
-        let link = self.links.get(place);
-        link.ok_or_else(|| {
+        links.get(place).ok_or_else(|| {
             CallError::Broken(
                 "the gateway has no connection of its own to the server; check `admin_connections`"
                     .into(),

@@ -14,6 +14,12 @@ use crate::net::upstream::{CallError, InstallError};
 
 const SURVEY: &str = include_str!("../sql/survey.sql");
 
+const CONNECTION_LIMIT: &str = "
+    select least(nullif(d.datconnlimit, -1), current_setting('max_connections')::int
+             - current_setting('superuser_reserved_connections')::int
+             - coalesce(current_setting('reserved_connections', true)::int, 0))
+      from pg_database d where d.datname = current_database()";
+
 const JOB_USER: &str = "
     select r.rolname in (session_user, current_user), r.rolsuper,
            not (r.rolcanlogin and has_database_privilege(r.oid, current_database(), 'connect'))
@@ -35,6 +41,17 @@ pub(crate) async fn installed(
         version: version.map(|version| (version, revision).cmp(&(VERSION, REVISION))),
         highest: Token(highest),
     })
+}
+
+/// Returns the number of connections that the server allows ordinary roles in this database.
+pub(crate) async fn connection_limit(
+    config: &PostgresConfig,
+    admin_url: &str,
+) -> Result<usize, InstallError> {
+    let client = administrator(config, Some(admin_url)).await?;
+    let row = client.query_one(CONNECTION_LIMIT, &[]).await;
+    let limit: i32 = get(&row.map_err(|error| server_error(&error))?, 0)?;
+    Ok(usize::try_from(limit).unwrap_or(0))
 }
 
 /// Returns the reason why jobs cannot use this role, if there is one.

@@ -29,7 +29,7 @@ use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::fence::{TokenOrder, standing};
 use crate::limits::ADMIN_CALL_TIMEOUT;
-use crate::net::pool::Pool;
+use crate::net::pool::{Pool, Retention};
 use crate::net::upstream::{CallError, Target};
 use crate::telemetry::Telemetry;
 
@@ -141,6 +141,12 @@ impl Admin {
             profile: RwLock::new(None),
             telemetry,
         }
+    }
+
+    /// Closes idle connections. One stays open if this instance serves new clients.
+    pub(crate) fn close_idle(&self, is_current: bool) {
+        self.pool
+            .close_idle(Retention::RESERVE.if_current(is_current));
     }
 
     /// Stores the server's properties, such as its modules' commands, that a check has read.

@@ -325,3 +325,27 @@ async fn probes_of_a_stalled_primary_use_only_open_connections() {
     );
     assert_eq!(dials_within(SURVEY_PAUSE, false, Door::Open).await, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn probes_of_the_primary_use_the_surveys_connection_and_outlast_its_loss() {
+    let (world, survey) = World::survey();
+    world.list(vec![Endpoint::new("10.0.0.1", 1)].into());
+    let (mut survey, primary) = (
+        survey.with_failover(Some(true)),
+        Arc::new(Primary::default()),
+    );
+    let (sender, _choices) = watch::channel(survey.first().await);
+    let mut following = std::pin::pin!(survey.follow(sender, Arc::clone(&primary)));
+    let mut is_answered_after = async |door| {
+        world.set(1, "a", door);
+        timeout(SURVEY_TIMEOUT, &mut following).await.unwrap_err();
+        primary
+            .primary_probe
+            .why_no_term()
+            .contains("its last answer took")
+    };
+    assert!(is_answered_after(Door::Full).await);
+    assert_eq!(world.0.lock().unwrap().dials, 1);
+    assert!(!is_answered_after(Door::Down).await);
+    assert!(is_answered_after(Door::Open).await);
+}

@@ -55,7 +55,7 @@ pub(super) enum Reply {
 /// The database connection for batches of admissions and releases, and the requests that wait for
 /// the next batch.
 pub(super) struct Batches {
-    links: Links,
+    pub(super) links: Links,
     queue: Queue<Request, Reply>,
     caller: Mutex<Caller>,
     /// Counts the batched requests whose outcome is unknown, because they were cancelled or their

@@ -6,18 +6,19 @@
 //! connections is served over those that are open.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Params, Row, ServerError};
 
-use super::Thread;
+use super::{Admin, Thread};
 use crate::admission::lingering;
 use crate::backend::mysql::wire::connection::{
     ask, connect, cut, driver_config, ends_connection, field, first, server_error,
 };
 use crate::config::MysqlConfig;
 use crate::limits::ADMIN_CALL_TIMEOUT;
-use crate::net::pool::{Loan, Pool};
+use crate::net::pool::{Loan, Pool, Retention};
 use crate::net::upstream::{CallError, STILL_RUNNING};
 
 /// The maximum number of attempts for one call of a stored procedure.
@@ -29,7 +30,8 @@ const RETIRE: &str = "call fence.retire(?, ?)";
 /// the procedures leave their lock timeouts behind.
 pub(super) struct Links {
     config: MysqlConfig,
-    pool: Pool<(Conn, Thread)>,
+    /// A predecessor's pool, or else one that is created on first use.
+    pool: OnceLock<Arc<Pool<(Conn, Thread)>>>,
     /// Whether the calls only read, so that a broken connection's thread need not be ended.
     only_reads: bool,
     /// The server's connection limit, or 0 before the first connection.
@@ -51,6 +53,39 @@ pub(super) struct Live {
     loan: Loan,
 }
 
+impl Admin {
+    /// Uses the connections of an earlier gateway instance, if it logs in alike.
+    pub(crate) fn share_connections(&self, earlier: &Admin) {
+        if !logs_in_alike(&self.links.config, &earlier.links.config) {
+            return;
+        }
+        for ((own, _), (earlier, _)) in self.kinds().into_iter().zip(earlier.kinds()) {
+            own.pool.get_or_init(|| Arc::clone(earlier.pool()));
+            let most = earlier.max_connections.load(Ordering::Relaxed);
+            own.max_connections.fetch_max(most, Ordering::Relaxed);
+        }
+    }
+
+    /// Closes idle connections, except for the reserve of the `newest` gateway instance.
+    pub(crate) fn close_idle(&self, newest: &Admin) {
+        for ((own, retention), (newest, _)) in self.kinds().into_iter().zip(newest.kinds()) {
+            let is_current = Arc::ptr_eq(own.pool(), newest.pool());
+            own.pool().close_idle(retention.if_current(is_current));
+        }
+    }
+
+    /// Lists the pools with their rules for idle connections. Two pools keep a reserve, because
+    /// ending an older writer takes two connections at once.
+    fn kinds(&self) -> [(&Links, Retention); 4] {
+        [
+            (&self.links, Retention::RESERVE),
+            (&self.evictions, Retention::RESERVE),
+            (&self.batches.links, Retention::ON_DEMAND),
+            (&self.sweeps, Retention::BRIEF),
+        ]
+    }
+}
+
 impl Link {
     /// Returns the server thread of a connection that was closed during a call, because that thread
     /// may still execute the call.
@@ -63,7 +98,7 @@ impl Links {
     pub(super) fn new(config: &MysqlConfig) -> Links {
         Links {
             config: config.clone(),
-            pool: Pool::default(),
+            pool: OnceLock::new(),
             only_reads: false,
             max_connections: AtomicUsize::new(0),
         }
@@ -83,7 +118,7 @@ impl Links {
 
     /// Opens a connection if there is none, so that one is at hand when the server is full.
     pub(super) async fn reserve(&self) -> Result<(), CallError> {
-        if self.pool.is_empty() {
+        if self.pool().is_empty() {
             let mut link = Link::default();
             let live = self.take(&mut link).await?;
             self.put(&mut link, live);
@@ -101,6 +136,13 @@ impl Links {
         }
     }
 
+    /// Like [`Links::call`], for a periodic call that only reads.
+    pub(super) async fn poll(&self, sql: &str, parameters: Params) -> Result<Vec<Row>, CallError> {
+        let mut link = Link::default();
+        let call = Box::pin(self.call(&mut link, sql, parameters));
+        self.pool().in_turn(call).await
+    }
+
     /// Calls a procedure, and retries if the connection breaks or the call loses a deadlock.
     pub(super) async fn call(
         &self,
@@ -109,7 +151,7 @@ impl Links {
         parameters: Params,
     ) -> Result<Vec<Row>, CallError> {
         let mut broken = None;
-        for _ in 0..ATTEMPTS_MAX + self.pool.idle_count() {
+        for _ in 0..ATTEMPTS_MAX + self.pool().idle_count() {
             // The connection is moved out of the pool during the call, so cancelling this future
             // closes the connection.
             let mut live = self.take(link).await?;
@@ -144,6 +186,10 @@ impl Links {
         Err(self.broken(broken.map_or_else(String::new, |error| error.to_string())))
     }
 
+    fn pool(&self) -> &Arc<Pool<(Conn, Thread)>> {
+        self.pool.get_or_init(Arc::default)
+    }
+
     fn broken(&self, reason: String) -> CallError {
         CallError::Unreachable {
             address: format!("{}:{}", self.config.host, self.config.port),
@@ -163,14 +209,14 @@ impl Links {
     /// Returns a connection whose call was answered.
     pub(super) fn put(&self, link: &mut Link, live: Live) {
         link.unanswered = None;
-        self.pool.put((live.conn, live.thread), live.loan);
+        self.pool().put((live.conn, live.thread), live.loan);
     }
 
     /// Takes a connection, and ends the thread of an unanswered call over it.
     async fn take_after(&self, unanswered: Option<Thread>) -> Result<Live, CallError> {
-        let mut retries = self.pool.idle_count();
+        let mut retries = self.pool().idle_count();
         loop {
-            let ((mut conn, thread), loan) = self.pool.take(|| Box::pin(self.connect())).await?;
+            let ((mut conn, thread), loan) = self.pool().take(|| Box::pin(self.connect())).await?;
             let Some(Thread { connection, boot }) = unanswered else {
                 return Ok(Live { conn, thread, loan });
             };
@@ -215,6 +261,13 @@ impl Links {
         };
         Ok((conn, Thread { connection, boot }))
     }
+}
+
+/// Whether two configurations have the same address, account and TLS. The password may differ,
+/// because it does not affect an open connection.
+fn logs_in_alike(one: &MysqlConfig, other: &MysqlConfig) -> bool {
+    (one.endpoints(), &one.user) == (other.endpoints(), &other.user)
+        && (one.tls, &one.ca, &one.identity) == (other.tls, &other.ca, &other.identity)
 }
 
 fn does_not_end(connection: u64) -> CallError {

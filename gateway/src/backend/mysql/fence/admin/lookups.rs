@@ -34,7 +34,7 @@ impl Admin {
     /// # Errors
     /// [`CallError`] with the reason.
     pub async fn ping(&self) -> Result<(), CallError> {
-        self.read("call fence.marks(?)", (0,).into()).await?;
+        self.links.poll("call fence.marks(?)", (0,).into()).await?;
         // Ending an older writer takes two connections at once, so the second is opened early.
         if let Err(error) = self.evictions.reserve().await {
             tracing::debug!(

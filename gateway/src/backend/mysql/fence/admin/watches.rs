@@ -17,7 +17,7 @@ use lockd_protocol::types::LockName;
 use mysql_async::Row;
 use tokio::sync::{Notify, oneshot};
 
-use super::{Link, Links, Thread, token};
+use super::{Links, Thread, token};
 use crate::backend::mysql::wire::connection::field;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -169,8 +169,7 @@ impl Watches {
         let one = |(_, it): &(u64, Thread)| format!("[{},{}]", it.connection, it.boot);
         let list = watched.iter().map(one).collect::<Vec<_>>().join(",");
         let (sql, parameters) = ("call fence.overtaken(?)", (format!("[{list}]"),).into());
-        let mut link = Link::default();
-        let rows = self.links.call(&mut link, sql, parameters).await?;
+        let rows = self.links.poll(sql, parameters).await?;
         let mut state = self.state();
         for row in &rows {
             let asked = watched.get(field::<usize>(row, 0)?.wrapping_sub(1));

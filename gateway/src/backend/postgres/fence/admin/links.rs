@@ -1,11 +1,12 @@
-//! Opens and replaces the gateway's own connections. Before a link uses another connection, it ends
-//! the backend of its previous one, so that no call in flight can take effect later.
+//! Opens, replaces and closes the gateway's own connections. Before a link uses another connection,
+//! it ends the backend of its previous one, so that no call in flight can take effect later.
 //!
 //! While the server refuses new connections, because it is full or the password has changed, a link
 //! borrows the connection of another one. Calls are pipelined, so they stay in order there too.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, timeout};
@@ -16,8 +17,25 @@ use super::{
     Admin, Backend, Call, SETTINGS, connect, driver_config, get, last_row, server_error, server_in,
 };
 use crate::backend::postgres::fence::incarnation::{self, Incarnation};
-use crate::limits::{ADMIN_CALL_TIMEOUT, HOSTS_MAX, RECONNECT_PAUSE};
+use crate::config::PostgresConfig;
+use crate::limits::{ADMIN_CALL_TIMEOUT, ADMIN_CONNECTIONS_MAX, HOSTS_MAX, RECONNECT_PAUSE};
+use crate::net::pool::Retention;
 use crate::net::upstream::{CallError, STILL_RUNNING};
+
+/// The links to one server. `Admin::link` chooses one for each call.
+pub(super) struct Links {
+    pub(super) all: Vec<Mutex<Link>>,
+    lenders: Lenders,
+}
+
+impl Default for Links {
+    fn default() -> Links {
+        Links {
+            all: Vec::from_iter((0..2 * ADMIN_CONNECTIONS_MAX + 3).map(|_| Mutex::default())),
+            lenders: Lenders::default(),
+        }
+    }
+}
 
 /// Holds one of the gateway's own connections to the server, which is opened on demand.
 #[derive(Default)]
@@ -27,6 +45,8 @@ pub(super) struct Link {
     pub(super) previous: Vec<Backend>,
     /// Set while the connection is borrowed: the time of the next attempt to open one.
     reopens_at: Option<Instant>,
+    /// The time at which a caller last asked for the connection.
+    used_at: Option<Instant>,
 }
 
 /// One link's use of a connection.
@@ -39,7 +59,7 @@ pub(super) struct Connected {
 
 /// The open connections of all links, with their backends.
 #[derive(Default)]
-pub(super) struct Lenders(std::sync::Mutex<Vec<(Weak<Client>, Backend)>>);
+struct Lenders(std::sync::Mutex<Vec<(Weak<Client>, Backend)>>);
 
 impl Lenders {
     fn open(&self) -> MutexGuard<'_, Vec<(Weak<Client>, Backend)>> {
@@ -55,9 +75,37 @@ impl Lenders {
 }
 
 impl Admin {
+    /// Uses the links of an earlier gateway instance, if it logs in alike.
+    pub(crate) fn share_connections(&self, earlier: &Admin) {
+        if logs_in_alike(&self.config, &earlier.config) {
+            self.links.get_or_init(|| Arc::clone(earlier.links()));
+            let most = earlier.max_connections.load(Ordering::Relaxed);
+            self.max_connections.fetch_max(most, Ordering::Relaxed);
+        }
+    }
+
+    /// Closes idle connections. The `newest` gateway instance keeps one, which all its links can
+    /// borrow while the server is full.
+    pub(crate) async fn close_idle(&self, newest: &Admin) {
+        let retention = Retention::RESERVE.if_current(Arc::ptr_eq(self.links(), newest.links()));
+        let is_open = |link: &&Mutex<Link>| {
+            let link = link.try_lock();
+            link.is_ok_and(|link| link.connected.iter().any(|it| !it.client.is_closed()))
+        };
+        let open = Vec::from_iter(self.links().all.iter().filter(is_open));
+        for link in open.into_iter().skip(retention.reserve) {
+            close_if_idle(link, retention.idle_max).await;
+        }
+    }
+
+    pub(super) fn links(&self) -> &Arc<Links> {
+        self.links.get_or_init(Arc::default)
+    }
+
     /// Returns a link's connection, and opens or borrows one if it has none.
     pub(super) async fn connected(&self, link: &Mutex<Link>) -> Result<Arc<Connected>, CallError> {
         let mut link = link.lock().await;
+        link.used_at = Some(Instant::now());
         link.connected.take_if(|it| it.client.is_closed());
         if link.reopens_at.is_some_and(|at| at <= Instant::now()) {
             Box::pin(self.stop_borrowing(&mut link)).await;
@@ -68,7 +116,7 @@ impl Admin {
         let connecting = async {
             let (opened, is_borrowed) = match self.connect().await {
                 Ok(opened) => (opened, false),
-                Err(error) => (self.lenders.lend().ok_or(error)?, true),
+                Err(error) => (self.links().lenders.lend().ok_or(error)?, true),
             };
             retire(&opened, &link.previous).await?;
             Ok::<_, CallError>((opened, is_borrowed))
@@ -122,7 +170,7 @@ impl Admin {
             port: get::<Option<i32>>(&identity, 2)?.unwrap_or(-1),
         };
         let lender = (Arc::downgrade(&connected.client), backend);
-        self.lenders.open().push(lender);
+        self.links().lenders.open().push(lender);
         Ok((connected, backend))
     }
 }
@@ -158,6 +206,40 @@ impl Connected {
     async fn ask(&self, call: Call, parameters: &[&(dyn ToSql + Sync)]) -> Result<Row, CallError> {
         let rows = self.query(call, parameters).await;
         last_row(rows.map_err(|error| server_error(&error))?)
+    }
+}
+
+/// Whether two configurations have the same address, role and TLS. The password may differ, because
+/// it does not affect an open connection. Another role must not inherit a link, because
+/// `fence.retire` ends only the backends of its caller's role.
+fn logs_in_alike(one: &PostgresConfig, other: &PostgresConfig) -> bool {
+    (one.endpoints(), &one.database, &one.user) == (other.endpoints(), &other.database, &other.user)
+        && (one.tls, &one.ca, &one.identity) == (other.tls, &other.ca, &other.identity)
+        && one.channel_binding == other.channel_binding
+}
+
+/// Takes a connection out of use if no caller has asked for it for this long.
+async fn close_if_idle(link: &Mutex<Link>, idle_max: Duration) {
+    let idle = link.try_lock().ok().and_then(|link| {
+        let used_at = link.used_at.filter(|at| at.elapsed() >= idle_max)?;
+        let unused = link
+            .connected
+            .as_ref()
+            .filter(|it| Arc::strong_count(it) == 1)?;
+        Some((Arc::clone(unused), used_at))
+    });
+    let Some((connected, used_at)) = idle else {
+        return;
+    };
+    // A cancelled call may still be in flight. Once an empty query is answered, none is, and the
+    // next connection need not end this backend, which another link may have borrowed.
+    let answer = timeout(ADMIN_CALL_TIMEOUT, connected.client.batch_execute("")).await;
+    let mut link = link.lock().await;
+    if link.used_at == Some(used_at) {
+        (link.connected, link.reopens_at) = (None, None);
+        if let Ok(Ok(())) = answer {
+            link.previous.retain(|it| it.server != connected.server);
+        }
     }
 }
 
