@@ -81,7 +81,7 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
         "alter table public.stock owner to boss;".into(),
     ];
     if version >= 16 {
-        let signal = "grant pg_signal_backend, pg_read_all_stats to boss with admin option;";
+        let signal = "grant pg_signal_backend, pg_monitor to boss with admin option;";
         expected.insert(2, signal.into());
     }
     assert_eq!(advised, expected);
@@ -112,6 +112,32 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
     let roles = "select count(*) from pg_roles where rolname like 'fence%'";
     let roles: i64 = superuser.query_one(roles, &[]).await.unwrap().get(0);
     assert_eq!(roles, 0);
+}
+
+#[tokio::test]
+async fn an_uninstall_with_too_many_tables_names_a_way_that_works() {
+    let bed = Bed::on(Arc::new(start_server())).await;
+    // Stands in for the lock table, which only thousands of tables would fill.
+    let limit = "create function limit_locks() returns event_trigger language plpgsql as $$ begin
+          if (select count(*) from pg_event_trigger_dropped_objects() o
+               where o.object_identity like 'fence_guard on %') > 1 then
+            raise exception 'out of shared memory' using errcode = '53200';
+          end if;
+        end $$;
+        create event trigger limit_locks on sql_drop execute function limit_locks()";
+    bed.admin().await.batch_execute(limit).await.unwrap();
+    let (config, url) = (bed.postgres(), bed.server.url("postgres", &bed.database));
+    let Err(InstallError::Missing(message)) = uninstall(&config, Some(&url)).await else {
+        panic!("the error has no remedy");
+    };
+    assert_eq!(problems(&check(&config).await.unwrap()), Vec::<&str>::new());
+
+    let script = bed.dir.path().join("unguard.sql");
+    fs::write(&script, message.lines().next_back().unwrap()).unwrap();
+    let mut psql = Command::new(lockd_testbed::postgres::programs().unwrap().join("psql"));
+    psql.args(["-Xq", "-v", "ON_ERROR_STOP=1", &url, "-f"]);
+    assert!(psql.arg(script).output().unwrap().status.success());
+    assert_eq!(uninstall(&config, Some(&url)).await.unwrap(), []);
 }
 
 #[tokio::test]
