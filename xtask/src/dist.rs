@@ -18,6 +18,9 @@ pub(crate) struct DistArgs {
     /// The static program is `lockd-static` there, and only the image requires it.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
+    /// Build only the two Debian packages for servers, which takes much less time.
+    #[arg(long, conflicts_with_all = ["image", "test"])]
+    servers: bool,
     /// Also build the OCI image with `buildah`, using BASE as the Debian base image if it is given.
     #[arg(long, value_name = "BASE")]
     image: Option<Option<String>>,
@@ -79,7 +82,14 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     let root = workspace_root();
-    if !arguments.no_clients {
+    let dist = root.join("target/dist/packages");
+    if dist.join("cell").exists() {
+        return Err(Failure(format!(
+            "this command empties {}, which contains a cell's directory: move `cell` elsewhere",
+            dist.display()
+        )));
+    }
+    if !arguments.servers && !arguments.no_clients {
         clients::provide_tools()?;
     }
     // The packages depend on this machine's glibc version, because a program needs the C library
@@ -87,13 +97,11 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     let libc = said(Command::new("getconf").arg("GNU_LIBC_VERSION"))?.replace("glibc ", "");
     let programs = match &arguments.programs {
         Some(programs) => programs.clone(),
-        None => build_programs(&root, arguments.debug, &libc)?,
+        None => build_programs(&root, arguments, &libc)?,
     };
-    let dist = root.join("target/dist/packages");
     // Remove artifacts of earlier versions, so that they are not mistaken for this one's.
     let _ = fs::remove_dir_all(&dist);
     let architecture = said(Command::new("dpkg").arg("--print-architecture"))?;
-    let whole = format!("lockd-{VERSION}-linux-{architecture}");
     for package in &PACKAGES {
         let tree = dist.join(package.name);
         package.lay_out(&root, &programs, &tree, "usr/bin")?;
@@ -104,9 +112,29 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
         build.args(["--root-owner-group", "--build", package.name, &file]);
         step::run(build.current_dir(&dist))?;
         remove(&tree)?;
-        package.lay_out(&root, &programs, &dist.join(&whole), "usr/local/bin")?;
     }
-    archive(&dist, &whole, &dist.join(format!("{whole}.tar.gz")))?;
+    if !arguments.servers {
+        add_other_artifacts(arguments, &programs, &dist, &architecture)?;
+    }
+    let sums = "sha256sum -- lockd* > SHA256SUMS";
+    step::run(Command::new("sh").args(["-c", sums]).current_dir(&dist))?;
+    println!("xtask: the packages are in {}", dist.display());
+    Ok(())
+}
+
+/// Puts the archive, `loadtest`, the static program, the image and the clients into `dist`.
+fn add_other_artifacts(
+    arguments: &DistArgs,
+    programs: &Path,
+    dist: &Path,
+    architecture: &str,
+) -> Result<(), Failure> {
+    let root = workspace_root();
+    let whole = format!("lockd-{VERSION}-linux-{architecture}");
+    for package in &PACKAGES {
+        package.lay_out(&root, programs, &dist.join(&whole), "usr/local/bin")?;
+    }
+    archive(dist, &whole, &dist.join(format!("{whole}.tar.gz")))?;
     remove(&dist.join(&whole))?;
     let loadtest = programs.join("loadtest");
     if loadtest.exists() {
@@ -131,33 +159,28 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
         println!("xtask: the packages lack {missing}");
     }
     if let Some(base) = &arguments.image {
-        build_image(&root, &dist, base.as_deref(), &format!("{whole}.oci.tar"))?;
+        build_image(&root, dist, base.as_deref(), &format!("{whole}.oci.tar"))?;
     }
     if !arguments.no_clients {
-        clients::build_wheel(&dist, !arguments.debug)?;
+        clients::build_wheel(dist, !arguments.debug)?;
         let for_npm = dist.join(format!("lockd-node-{VERSION}-linux-{architecture}.tgz"));
         clients::build_npm_archive(&for_npm, !arguments.debug)?;
         clients::build_jars(&dist.join(format!("lockd-java-{VERSION}.tar.gz")))?;
     }
-    let sums = "sha256sum -- lockd* > SHA256SUMS";
-    step::run(Command::new("sh").args(["-c", sums]).current_dir(&dist))?;
-    println!("xtask: the packages are in {}", dist.display());
     Ok(())
 }
 
-/// Builds `lockd`, `gateway`, `loadtest` and, if this glibc allows it, the static program. Returns
-/// their directory.
-fn build_programs(root: &Path, debug: bool, libc: &str) -> Result<PathBuf, Failure> {
+/// Builds `lockd` and `gateway`. Without `--servers`, also builds `loadtest` and, if this glibc
+/// allows it, the static program. Returns their directory.
+fn build_programs(root: &Path, arguments: &DistArgs, libc: &str) -> Result<PathBuf, Failure> {
+    let DistArgs { debug, servers, .. } = *arguments;
     let (profile, output) = match debug {
         true => ("--profile=dev", "target/debug"),
         false => ("--profile=dist", "target/dist"),
     };
     let output = root.join(output);
-    if libc
-        .split('.')
-        .flat_map(str::parse::<u32>)
-        .ge(STATIC_GLIBC_MIN)
-    {
+    let version = libc.split('.').flat_map(str::parse::<u32>);
+    if !servers && version.ge(STATIC_GLIBC_MIN) {
         build_static(root, profile)?;
         // The next build replaces this `lockd`.
         copy(&output.join("lockd"), &output.join(STATIC))?;
@@ -169,6 +192,9 @@ fn build_programs(root: &Path, debug: bool, libc: &str) -> Result<PathBuf, Failu
         &[["build", "--locked", profile], programs].concat(),
         &[],
     )?;
+    if servers {
+        return Ok(output);
+    }
     // In the same command, `loadtest` would give the other programs the features of tests.
     let mut loadtest = vec!["build", "--locked", "--package=loadtest"];
     // Build with `--release`, as for the manual's figures, so that users can compare their results.
