@@ -7,6 +7,7 @@ command -v systemctl >/dev/null || exit 0
 units=$(dpkg-query --listfiles @PACKAGE@ | sed -n 's|^/usr/lib/systemd/system/||p')
 if [ -z "${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
     # One command stops all units, so that a socket cannot start its service again.
+    # shellcheck disable=SC2046 # Each unit is one argument.
     systemctl stop $(echo "$units" | sed 's/@/@*/') ||
         echo "@PACKAGE@: a service may still run: see systemctl list-units 'lockd*'" >&2
 fi

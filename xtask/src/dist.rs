@@ -1,5 +1,5 @@
 //! `cargo xtask dist`: builds the release artifacts in `target/dist/packages`: a Debian package for
-//! nodes, one for gateways, an archive of both, a static `lockd`, `loadtest`, the clients'
+//! nodes, one for gateways, `lockd-deploy`, an archive of both packages, a static `lockd`, `loadtest`, the clients'
 //! packages, and their checksums; on request also an OCI image.
 
 mod clients;
@@ -18,7 +18,7 @@ pub(crate) struct DistArgs {
     /// The static program is `lockd-static` there, and only the image requires it.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Build only the two Debian packages for servers, which takes much less time.
+    /// Build only the two Debian packages for servers, and the script that installs them.
     #[arg(long, conflicts_with_all = ["image", "test"])]
     servers: bool,
     /// Also build the OCI image with `buildah`, using BASE as the Debian base image if it is given.
@@ -42,6 +42,8 @@ struct Package {
     program: &'static str,
     summary: &'static str,
     units: &'static [&'static str],
+    /// The scripts in `deploy/` that are installed as commands, without their ending.
+    scripts: &'static [&'static str],
 }
 
 const PACKAGES: [Package; 2] = [
@@ -50,6 +52,7 @@ const PACKAGES: [Package; 2] = [
         program: "lockd",
         summary: "distributed locks with fencing tokens: nodes, command line and agent",
         units: &["lockd@.service", "lockd-agent.service"],
+        scripts: &[DEPLOY],
     },
     Package {
         name: "lockd-gateway",
@@ -60,6 +63,7 @@ const PACKAGES: [Package; 2] = [
             "lockd-gateway@.service",
             "lockd-gateway.socket",
         ],
+        scripts: &[],
     },
 ];
 
@@ -71,6 +75,9 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
 ];
 
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
+
+/// The script that sets up a cell over ssh. It lies beside the packages, and is in the first too.
+const DEPLOY: &str = "lockd-deploy";
 
 /// The name of the statically linked `lockd`.
 const STATIC: &str = "lockd-static";
@@ -113,6 +120,7 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
         step::run(build.current_dir(&dist))?;
         remove(&tree)?;
     }
+    copy_script(DEPLOY, &dist)?;
     if !arguments.servers {
         add_other_artifacts(arguments, &programs, &dist, &architecture)?;
     }
@@ -239,6 +247,14 @@ fn copy_documents(source: &Path, to: &Path) -> Result<(), Failure> {
     copy(&source.join("README.md"), &to.join("README.md"))
 }
 
+/// Copies `deploy/NAME.sh` into the directory `to`, as the command `NAME`.
+fn copy_script(name: &str, to: &Path) -> Result<(), Failure> {
+    let (source, command) = (format!("deploy/{name}.sh"), to.join(name));
+    copy(&workspace_root().join(source), &command)?;
+    let mode = fs::Permissions::from_mode(0o755);
+    fs::set_permissions(&command, mode).map_err(|error| failed(&command, &error))
+}
+
 /// Builds `deploy/Containerfile` from the packages in `dist`, and puts its archive beside them.
 fn build_image(root: &Path, dist: &Path, base: Option<&str>, archive: &str) -> Result<(), Failure> {
     packages::provide(&["buildah"])?;
@@ -263,6 +279,9 @@ impl Package {
     ) -> Result<(), Failure> {
         let program = tree.join(binaries).join(self.program);
         copy(&programs.join(self.program), &program)?;
+        for script in self.scripts {
+            copy_script(script, &tree.join(binaries))?;
+        }
         for unit in self.units {
             let text = read(&root.join("deploy").join(unit))?;
             let text = text.replace("/usr/local/bin", &format!("/{binaries}"));

@@ -1,6 +1,9 @@
 //! `cargo xtask lint` and `cargo xtask rustdoc`: the checks of the sources, and the API
 //! documentation with its examples.
 
+use std::path::Path;
+use std::process::Command;
+
 use serde_json::Value;
 
 use crate::step::{self, Variables, run_cargo};
@@ -26,6 +29,7 @@ pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
         times::step("rustfmt", || {
             run_cargo(root, &["fmt", "--all", "--check"], variables)
         }),
+        times::step("shellcheck", || check_scripts(root)),
         times::step("clippy", || step::all(targets::ALL.map(clippy))),
     ])
 }
@@ -42,6 +46,23 @@ pub(crate) fn check_documentation(variables: &Variables) -> Result<(), Failure> 
         let built = on_all("doc", DOC, variables);
         step::all([built, examples(SHIPPED), examples(SIMULATED)])
     })
+}
+
+/// Runs shellcheck. Many scripts of the tests are fragments for bash, and may split words on purpose.
+fn check_scripts(root: &Path) -> Result<(), Failure> {
+    let is_of_test = |it: &Path| {
+        it.strip_prefix(root)
+            .is_ok_and(|it| it.iter().any(|it| it == "tests"))
+    };
+    let all = tidy::files_of(root, ".sh")?
+        .into_iter()
+        .chain([root.join(".ci/run")]);
+    let (of_tests, others): (Vec<_>, Vec<_>) = all.partition(|it| is_of_test(it));
+    let lenient = ["--shell=bash", "--severity=warning"];
+    step::all([
+        step::run(Command::new("shellcheck").args(others)),
+        step::run(Command::new("shellcheck").args(lenient).args(of_tests)),
+    ])
 }
 
 /// Runs a cargo command on all packages. With the same packages and features, rustdoc reuses the

@@ -52,6 +52,9 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("strace", &["strace"]),
     // Tests use `ip` to simulate several hosts on one machine.
     ("iproute2", &["ip"]),
+    // The test hosts of `lockd-deploy` run their own sshd.
+    ("openssh-server", &["sshd", "ssh"]),
+    ("procps", &["pgrep"]),
     // `systemd-analyze` verifies the units in `deploy/`.
     ("systemd", &["systemd-analyze"]),
     // Tests use faketime to shift a node's wall clock.
@@ -103,6 +106,9 @@ pub(crate) const ZOOKEEPER: &[&str] = &[
 
 /// The packages that check the console, the alerts and the systemd units.
 pub(crate) const TOOLS: &[&str] = &["chromium", "chromium-driver", "prometheus", "systemd"];
+
+/// The packages whose programs run on the test hosts of `lockd-deploy`.
+pub(crate) const HOSTS: &[&str] = &["openssh-server", "procps", "sudo", "systemd"];
 
 pub(crate) const GO: &[&str] = &["golang-go"];
 pub(crate) const JAVA: &[&str] = &["default-jdk-headless", "maven"];

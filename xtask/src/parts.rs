@@ -17,12 +17,12 @@ use crate::{
 /// A part of the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::Subcommand, clap::ValueEnum)]
 pub(crate) enum Part {
-    /// Runs rustfmt, clippy and `tidy`.
+    /// Runs rustfmt, clippy, shellcheck and `tidy`.
     Lint,
     /// Builds the API documentation of the Rust crates, and runs its examples.
     Rustdoc,
     /// Tests the fences on current PostgreSQL, MariaDB, Redis and PgBouncer, on MySQL and on
-    /// Valkey.
+    /// Valkey, and as root the production page on three hosts.
     Versions,
     /// Tests the gateway with Redis, HTTP and etcd, and through failovers and load balancers.
     Backends,
@@ -301,9 +301,10 @@ impl Part {
     pub(crate) fn packages(self) -> Vec<&'static str> {
         use packages::{GO, JAVA, MORE_SERVERS, NODE, PYTHON, SERVERS};
         let lists: &[&[&str]] = match self {
-            Part::Lint | Part::Rustdoc | Part::Models => &[],
+            Part::Lint => &[&["shellcheck"]],
+            Part::Rustdoc | Part::Models => &[],
             Part::Rust => &[SERVERS],
-            Part::Versions => &[SERVERS, MORE_SERVERS, packages::UNPACKING],
+            Part::Versions => &[SERVERS, MORE_SERVERS, packages::UNPACKING, packages::HOSTS],
             Part::Backends | Part::Operations | Part::Chaos => &[SERVERS, MORE_SERVERS],
             Part::Peers => &[SERVERS, MORE_SERVERS, GO, packages::ZOOKEEPER],
             Part::Tools => &[SERVERS, MORE_SERVERS, PYTHON, NODE, packages::TOOLS],

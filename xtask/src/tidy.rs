@@ -90,7 +90,7 @@ fn check(root: &Path) -> Result<(usize, Vec<Finding>), Failure> {
 }
 
 /// Returns every file of the workspace whose name ends with `ending`, in order of path.
-fn files_of(root: &Path, ending: &str) -> Result<Vec<PathBuf>, Failure> {
+pub(crate) fn files_of(root: &Path, ending: &str) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
     let mut directories = vec![root.to_path_buf()];
     while let Some(directory) = directories.pop() {

@@ -23,6 +23,9 @@ const MARIADB_ONLY: &str = "mariadb_only";
 /// A module with an ignored test that needs the current PgBouncer.
 pub(crate) const NEEDS_NEWEST: Tests = of_gateway(&["postgres::transaction_pooler::"]);
 
+/// The tests of the production page, whose hosts need root.
+const PRODUCTION: Tests = of_gateway(&["three_hosts::deploy::"]);
+
 /// The test of a fence's whole life on a primary with a replica.
 const LIFE_CYCLE: &str = "life_cycle::replication_outlasts_a_fence_on_mariadb_or_mysql";
 
@@ -41,6 +44,7 @@ const FENCES: &[(Set, Tests)] = &[
             "mysql::transaction_tickets::",
             "redis::data::commands::",
             "redis::fence::",
+            "setup::hosted::",
         ]),
     ),
     (
@@ -126,6 +130,7 @@ fn check_set(set: Set, tests: &Tests, suite: &Suite, variables: &Variables) -> R
         Set::Newest => step::all([
             suite.run(tests, &[], variables),
             suite.run(&NEEDS_NEWEST, &["--ignored"], variables),
+            check_production(suite, variables),
         ]),
         Set::Mysql | Set::Mysql80 | Set::Mysql84 => {
             for name in suite
@@ -141,4 +146,14 @@ fn check_set(set: Set, tests: &Tests, suite: &Suite, variables: &Variables) -> R
             suite.run(tests, &[], variables)
         }
     }
+}
+
+fn check_production(suite: &Suite, variables: &Variables) -> Result<(), Failure> {
+    if rustix::process::geteuid().is_root() {
+        return suite.run(&PRODUCTION, &["--ignored"], variables);
+    }
+    for name in suite.names(&PRODUCTION)? {
+        println!("xtask: not run: {name}: needs root");
+    }
+    Ok(())
 }

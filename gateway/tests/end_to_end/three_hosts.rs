@@ -1,10 +1,11 @@
-//! Runs `first-cell.md`, `database.md` and `production.md` of `docs/operate` on test hosts, with
+//! Runs `first-cell.md`, `database.md` and `by-hand.md` of `docs/operate` on test hosts, with
 //! the manual's addresses, paths and accounts. Each test repeats itself in new namespaces, where it
 //! is the database's host.
 //!
 //! On hosts without systemd, the test runs the commands that `setup` prints. No host has cron, so
 //! the test gives the crontab's line cron's environment.
 
+mod deploy;
 mod grow;
 
 use std::path::Path;
@@ -40,7 +41,7 @@ enum Init {
     Systemd,
 }
 
-/// The result of the production page.
+/// The result of a set-up by hand.
 struct Installation {
     /// The machine with the cell's directory.
     own: Host,
@@ -128,7 +129,7 @@ fn follow_page(
         if host.init == Init::Shell {
             retry(|| host.try_run("root", "cat log; grep -q '^listening on .*:6543' log"));
         }
-        printed(&said, "DATABASE_URL=").replace("USER:PASSWORD", "nightly:job-password")
+        printed(&said, "DATABASE_URL=").replace(":PASSWORD@", ":job-password@")
     });
     assert_eq!(url, site.choose(documented_url, &url));
 
@@ -190,7 +191,7 @@ fn in_namespaces(init: Init, test: impl FnOnce()) {
     assert!(said.contains(" 1 passed"), "{said}");
 }
 
-/// A machine with both programs, the packages' account, and the ordinary account `jobs`.
+/// A machine with the ordinary account `jobs`.
 struct Host {
     name: String,
     init: Init,
@@ -201,7 +202,27 @@ struct Host {
 }
 
 impl Host {
+    /// Starts a host with both programs and the packages' account.
     fn start(name: &str, address: &str, init: Init) -> Host {
+        let host = Host::boot(name, address, init);
+        for program in ["lockd", "gateway"] {
+            host.receive(&programs().join(program), "/usr/local/bin");
+        }
+        if init == Init::Systemd {
+            host.receive(
+                &Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy"),
+                "/root",
+            );
+            host.install_packages();
+        }
+        let account = "id lockd || useradd --system --user-group lockd
+            install -d -o lockd -g lockd -m 0750 /etc/lockd";
+        host.run("root", account);
+        host
+    }
+
+    /// Starts a host without lockd.
+    fn boot(name: &str, address: &str, init: Init) -> Host {
         let (directory, package) = (TempDir::new().unwrap(), env!("CARGO_MANIFEST_DIR"));
         let (boot, path) = (script("systemd.sh"), directory.path().to_str().unwrap());
         let start = format!("{package}/tests/end_to_end/three_hosts/host.sh");
@@ -221,21 +242,21 @@ impl Host {
             _process: process,
             _directory: directory,
         };
-        for program in ["lockd", "gateway"] {
-            host.receive(&programs().join(program), "/usr/local/bin");
-        }
         if init == Init::Systemd {
             retry(|| host.try_run("root", "systemctl is-active multi-user.target"));
-            host.receive(&Path::new(package).join("../deploy"), "/root");
-            host.run("root", &script("packages.sh"));
         }
-        let accounts = "id lockd || useradd --system --user-group lockd
-            install -d -o lockd -g lockd -m 0750 /etc/lockd
-            useradd --create-home --user-group jobs";
-        host.run("root", accounts);
+        host.run("root", "useradd --create-home --user-group jobs");
         fs::write(host.path("/home/jobs/nightly"), JOB).unwrap();
         host.run("root", "chmod 755 /home/jobs/nightly");
         host
+    }
+
+    /// Installs or upgrades packages that have the units, but not the programs.
+    fn install_packages(&self) {
+        self.run(
+            "root",
+            &(script("packages.sh") + "dpkg --install lockd*.deb"),
+        );
     }
 
     /// Runs a `setup` command. Without systemd, starts the program as its output says.

@@ -290,8 +290,8 @@ fn next_steps(machine: &Machine, node: &NodeConfig, file: &Path, job_user: Optio
         text += &format!(
             "\nFor `crontab -u {name} -e`, below the DATABASE_URL that `gateway setup` prints:\n\
              PATH={}{CRON_PATH}\nLOCKD_CONFIG={}\n\
-             0 3 * * * lockd once nightly --cron '0 3 * * *' --at-most 2h --login DATABASE_URL \
-             -- ./nightly\n",
+             0 3 * * * lockd once nightly --cron '0 3 * * *' --attempts 2 --at-most 2h \
+             --login DATABASE_URL -- ./nightly\n",
             own.map_or(String::new(), |dir| format!("{}:", dir.display())),
             machine.path(JOB_CLIENT_CONFIG).display()
         );

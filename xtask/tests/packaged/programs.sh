@@ -18,4 +18,7 @@ done
 for program in {usr/local/bin,debian/usr/bin}/{lockd,gateway,lockd-gateway} "$PACKAGES"/lockd-loadtest-*; do
   "$program" --version | grep --fixed-strings "$VERSION"
 done
+for script in {usr/local/bin,debian/usr/bin,"$PACKAGES"}/lockd-deploy; do
+  "$script" --help | grep '^usage: lockd-deploy'
+done
 debian/usr/bin/lockd lock job -- true

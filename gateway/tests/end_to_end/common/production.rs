@@ -20,6 +20,7 @@ use super::PATIENCE;
 
 const FIRST_CELL: &str = include_str!("../../../../docs/operate/first-cell.md");
 const DATABASE: &str = include_str!("../../../../docs/operate/database.md");
+const BY_HAND: &str = include_str!("../../../../docs/operate/by-hand.md");
 const PRODUCTION: &str = include_str!("../../../../docs/operate/production.md");
 const GROW: &str = include_str!("../../../../docs/operate/grow.md");
 const NODE_UNIT: &str = include_str!("../../../../deploy/lockd@.service");
@@ -409,8 +410,8 @@ pub fn with_backups_prepared(commands: &str) -> String {
 /// Returns the commands that set up a gateway on loopback, repeat that for prepared backups, and
 /// verify the gateway.
 pub fn gateway_commands() -> [&'static str; 3] {
-    let [setup, prepared] = documented(PRODUCTION, "## Start the gateways", "sh");
-    let [verify] = documented(PRODUCTION, "## Verify", "sh");
+    let [setup, prepared] = documented(BY_HAND, "## Start the gateways", "sh");
+    let [verify] = documented(BY_HAND, "## Verify", "sh");
     [setup, prepared, verify]
 }
 

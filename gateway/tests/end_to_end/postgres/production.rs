@@ -6,7 +6,7 @@ use lockd_testbed::postgres::{self, Options, replication};
 use crate::common::production::{Kind, Site, counts, retry};
 
 /// The tutorial's table, with a count of each row's updates.
-const ORDERS: &str = r"
+pub(crate) const ORDERS: &str = r"
     create database shop;
     \connect shop
     create table orders (id bigint primary key, shipped boolean, writes int default 0);

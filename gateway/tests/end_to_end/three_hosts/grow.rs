@@ -195,7 +195,7 @@ impl Reader {
             4,
             "{before}"
         );
-        host.run("root", &script("packages.sh"));
+        host.install_packages();
         assert_eq!(units(host, "lockd*"), before);
     }
 

@@ -11,8 +11,8 @@ ln -s pts/ptmx /dev/ptmx
 
 # systemd takes the root of its cgroup namespace for itself.
 mount -t cgroup2 none /sys/fs/cgroup
-mkdir "/sys/fs/cgroup/$HOSTNAME"
-echo 0 >"/sys/fs/cgroup/$HOSTNAME/cgroup.procs"
+group=$(mktemp -d "/sys/fs/cgroup/$HOSTNAME-XXXXXX")
+echo 0 >"$group/cgroup.procs"
 umount /sys/fs/cgroup
 exec unshare --cgroup setpriv --bounding-set -sys_time,-sys_module,-sys_boot sh -ec '
     mount -t cgroup2 none /sys/fs/cgroup

@@ -212,7 +212,8 @@ fn check_machine(config: &NodeConfig) -> Result<(), Failure> {
         None => Ok(()),
         Some(first) => Err(Failure::usage(format!(
             "node {} belongs at {address}, which is not this machine: copy the directory of this \
-             machine's node. Behind NAT, put listen = \"0.0.0.0:{}\" at the top of {NODE_FILE}",
+             machine's node, or give `lockd-deploy` this machine as HOST=ADDRESS. Behind NAT, put \
+             listen = \"0.0.0.0:{}\" at the top of {NODE_FILE}",
             config.node,
             first.port()
         ))),
