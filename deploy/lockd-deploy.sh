@@ -105,7 +105,7 @@ rehearse() {
     fi
     lockd setup "$directory" --job-user="$job_user" --dry-run >/dev/null
     [[ $admin ]] || return 0
-    said=$(LOCKD_JOB_PASSWORD=$job_password set_up_gateway --check 2>&1) || die "$said"
+    said=$(LOCKD_JOB_PASSWORD=$job_password set_up_gateway --check)
     [[ $cell || $said != *"a cell has already used this fence"* ]] ||
         die "$(sed -n '/a cell has already used/,/--uninstall/p' <<<"$said")"
 }

@@ -1,6 +1,6 @@
 //! `cargo xtask dist`: builds the release artifacts in `target/dist/packages`: a Debian package for
-//! nodes, one for gateways, `lockd-deploy`, an archive of both packages, a static `lockd`, `loadtest`, the clients'
-//! packages, and their checksums; on request also an OCI image.
+//! nodes, one for gateways, an archive of both, `lockd-deploy`, a static `lockd`, `loadtest`, the
+//! clients' packages, and their checksums; on request also an OCI image.
 
 mod clients;
 

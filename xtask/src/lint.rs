@@ -48,7 +48,7 @@ pub(crate) fn check_documentation(variables: &Variables) -> Result<(), Failure> 
     })
 }
 
-/// Runs shellcheck. Many scripts of the tests are fragments for bash, and may split words on purpose.
+/// Runs shellcheck, leniently on the tests' scripts: many of those are fragments for bash.
 fn check_scripts(root: &Path) -> Result<(), Failure> {
     let is_of_test = |it: &Path| {
         it.strip_prefix(root)
