@@ -1,6 +1,6 @@
 //! `cargo xtask dist`: builds the release artifacts in `target/dist/packages`: a Debian package for
-//! nodes, one for gateways, an archive of both, a static `lockd`, `loadtest`, the clients'
-//! packages, and their checksums; on request also an OCI image.
+//! nodes, one for gateways, an archive of both, `lockd-deploy`, a static `lockd`, `loadtest`, the
+//! clients' packages, and their checksums; on request also an OCI image.
 
 mod clients;
 
@@ -18,6 +18,9 @@ pub(crate) struct DistArgs {
     /// The static program is `lockd-static` there, and only the image requires it.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
+    /// Build only the two Debian packages for servers, and the script that installs them.
+    #[arg(long, conflicts_with_all = ["image", "test"])]
+    servers: bool,
     /// Also build the OCI image with `buildah`, using BASE as the Debian base image if it is given.
     #[arg(long, value_name = "BASE")]
     image: Option<Option<String>>,
@@ -39,6 +42,8 @@ struct Package {
     program: &'static str,
     summary: &'static str,
     units: &'static [&'static str],
+    /// The scripts in `deploy/` that are installed as commands, without their ending.
+    scripts: &'static [&'static str],
 }
 
 const PACKAGES: [Package; 2] = [
@@ -47,6 +52,7 @@ const PACKAGES: [Package; 2] = [
         program: "lockd",
         summary: "distributed locks with fencing tokens: nodes, command line and agent",
         units: &["lockd@.service", "lockd-agent.service"],
+        scripts: &[DEPLOY],
     },
     Package {
         name: "lockd-gateway",
@@ -57,6 +63,7 @@ const PACKAGES: [Package; 2] = [
             "lockd-gateway@.service",
             "lockd-gateway.socket",
         ],
+        scripts: &[],
     },
 ];
 
@@ -69,6 +76,9 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
 
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
 
+/// The script that sets up a cell over ssh. It lies beside the packages, and is in the first too.
+const DEPLOY: &str = "lockd-deploy";
+
 /// The name of the statically linked `lockd`.
 const STATIC: &str = "lockd-static";
 
@@ -79,7 +89,14 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     let root = workspace_root();
-    if !arguments.no_clients {
+    let dist = root.join("target/dist/packages");
+    if dist.join("cell").exists() {
+        return Err(Failure(format!(
+            "this command empties {}, which contains a cell's directory: move `cell` elsewhere",
+            dist.display()
+        )));
+    }
+    if !arguments.servers && !arguments.no_clients {
         clients::provide_tools()?;
     }
     // The packages depend on this machine's glibc version, because a program needs the C library
@@ -87,13 +104,11 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     let libc = said(Command::new("getconf").arg("GNU_LIBC_VERSION"))?.replace("glibc ", "");
     let programs = match &arguments.programs {
         Some(programs) => programs.clone(),
-        None => build_programs(&root, arguments.debug, &libc)?,
+        None => build_programs(&root, arguments, &libc)?,
     };
-    let dist = root.join("target/dist/packages");
     // Remove artifacts of earlier versions, so that they are not mistaken for this one's.
     let _ = fs::remove_dir_all(&dist);
     let architecture = said(Command::new("dpkg").arg("--print-architecture"))?;
-    let whole = format!("lockd-{VERSION}-linux-{architecture}");
     for package in &PACKAGES {
         let tree = dist.join(package.name);
         package.lay_out(&root, &programs, &tree, "usr/bin")?;
@@ -104,9 +119,30 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
         build.args(["--root-owner-group", "--build", package.name, &file]);
         step::run(build.current_dir(&dist))?;
         remove(&tree)?;
-        package.lay_out(&root, &programs, &dist.join(&whole), "usr/local/bin")?;
     }
-    archive(&dist, &whole, &dist.join(format!("{whole}.tar.gz")))?;
+    copy_script(DEPLOY, &dist)?;
+    if !arguments.servers {
+        add_other_artifacts(arguments, &programs, &dist, &architecture)?;
+    }
+    let sums = "sha256sum -- lockd* > SHA256SUMS";
+    step::run(Command::new("sh").args(["-c", sums]).current_dir(&dist))?;
+    println!("xtask: the packages are in {}", dist.display());
+    Ok(())
+}
+
+/// Puts the archive, `loadtest`, the static program, the image and the clients into `dist`.
+fn add_other_artifacts(
+    arguments: &DistArgs,
+    programs: &Path,
+    dist: &Path,
+    architecture: &str,
+) -> Result<(), Failure> {
+    let root = workspace_root();
+    let whole = format!("lockd-{VERSION}-linux-{architecture}");
+    for package in &PACKAGES {
+        package.lay_out(&root, programs, &dist.join(&whole), "usr/local/bin")?;
+    }
+    archive(dist, &whole, &dist.join(format!("{whole}.tar.gz")))?;
     remove(&dist.join(&whole))?;
     let loadtest = programs.join("loadtest");
     if loadtest.exists() {
@@ -131,33 +167,28 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
         println!("xtask: the packages lack {missing}");
     }
     if let Some(base) = &arguments.image {
-        build_image(&root, &dist, base.as_deref(), &format!("{whole}.oci.tar"))?;
+        build_image(&root, dist, base.as_deref(), &format!("{whole}.oci.tar"))?;
     }
     if !arguments.no_clients {
-        clients::build_wheel(&dist, !arguments.debug)?;
+        clients::build_wheel(dist, !arguments.debug)?;
         let for_npm = dist.join(format!("lockd-node-{VERSION}-linux-{architecture}.tgz"));
         clients::build_npm_archive(&for_npm, !arguments.debug)?;
         clients::build_jars(&dist.join(format!("lockd-java-{VERSION}.tar.gz")))?;
     }
-    let sums = "sha256sum -- lockd* > SHA256SUMS";
-    step::run(Command::new("sh").args(["-c", sums]).current_dir(&dist))?;
-    println!("xtask: the packages are in {}", dist.display());
     Ok(())
 }
 
-/// Builds `lockd`, `gateway`, `loadtest` and, if this glibc allows it, the static program. Returns
-/// their directory.
-fn build_programs(root: &Path, debug: bool, libc: &str) -> Result<PathBuf, Failure> {
+/// Builds `lockd` and `gateway`. Without `--servers`, also builds `loadtest` and, if this glibc
+/// allows it, the static program. Returns their directory.
+fn build_programs(root: &Path, arguments: &DistArgs, libc: &str) -> Result<PathBuf, Failure> {
+    let DistArgs { debug, servers, .. } = *arguments;
     let (profile, output) = match debug {
         true => ("--profile=dev", "target/debug"),
         false => ("--profile=dist", "target/dist"),
     };
     let output = root.join(output);
-    if libc
-        .split('.')
-        .flat_map(str::parse::<u32>)
-        .ge(STATIC_GLIBC_MIN)
-    {
+    let version = libc.split('.').flat_map(str::parse::<u32>);
+    if !servers && version.ge(STATIC_GLIBC_MIN) {
         build_static(root, profile)?;
         // The next build replaces this `lockd`.
         copy(&output.join("lockd"), &output.join(STATIC))?;
@@ -169,6 +200,9 @@ fn build_programs(root: &Path, debug: bool, libc: &str) -> Result<PathBuf, Failu
         &[["build", "--locked", profile], programs].concat(),
         &[],
     )?;
+    if servers {
+        return Ok(output);
+    }
     // In the same command, `loadtest` would give the other programs the features of tests.
     let mut loadtest = vec!["build", "--locked", "--package=loadtest"];
     // Build with `--release`, as for the manual's figures, so that users can compare their results.
@@ -213,6 +247,14 @@ fn copy_documents(source: &Path, to: &Path) -> Result<(), Failure> {
     copy(&source.join("README.md"), &to.join("README.md"))
 }
 
+/// Copies `deploy/NAME.sh` into the directory `to`, as the command `NAME`.
+fn copy_script(name: &str, to: &Path) -> Result<(), Failure> {
+    let (source, command) = (format!("deploy/{name}.sh"), to.join(name));
+    copy(&workspace_root().join(source), &command)?;
+    let mode = fs::Permissions::from_mode(0o755);
+    fs::set_permissions(&command, mode).map_err(|error| failed(&command, &error))
+}
+
 /// Builds `deploy/Containerfile` from the packages in `dist`, and puts its archive beside them.
 fn build_image(root: &Path, dist: &Path, base: Option<&str>, archive: &str) -> Result<(), Failure> {
     packages::provide(&["buildah"])?;
@@ -237,6 +279,9 @@ impl Package {
     ) -> Result<(), Failure> {
         let program = tree.join(binaries).join(self.program);
         copy(&programs.join(self.program), &program)?;
+        for script in self.scripts {
+            copy_script(script, &tree.join(binaries))?;
+        }
         for unit in self.units {
             let text = read(&root.join("deploy").join(unit))?;
             let text = text.replace("/usr/local/bin", &format!("/{binaries}"));
