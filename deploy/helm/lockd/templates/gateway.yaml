@@ -48,13 +48,18 @@ spec:
             httpGet: { path: /healthz, port: metrics }
             periodSeconds: 2
             failureThreshold: 900
+            terminationGracePeriodSeconds: 30
           # A stalled database fails this probe on all gateways at once. They stay in the service for
           # ten minutes, which is how long a login waits for the database by default.
           readinessProbe:
             httpGet: { path: /readyz, port: metrics }
             periodSeconds: 10
             failureThreshold: 60
-          livenessProbe: { httpGet: { path: /healthz, port: metrics }, failureThreshold: 6 }
+          livenessProbe:
+            httpGet: { path: /healthz, port: metrics }
+            failureThreshold: 6
+            # A hung gateway cannot drain, so its restart must not wait for the pod's grace period.
+            terminationGracePeriodSeconds: 30
           lifecycle:
             preStop:
               exec:

@@ -460,6 +460,8 @@ fn neither_a_slow_first_check_nor_a_stall_gets_a_gateway_killed() {
     assert_eq!(tolerance_seconds(alive), 60, "a hung gateway is restarted");
     for probe in [started, alive] {
         assert_eq!(text(&probe["httpGet"]["path"]), "/healthz");
+        let grace = probe["terminationGracePeriodSeconds"].as_i64();
+        assert_eq!(grace, Some(30), "a long drain delays no restart");
     }
 }
 
