@@ -1,5 +1,6 @@
 //! Reloads the configuration: checks the fence against the changed file, and only then hands new
-//! clients to a gateway that is built from it.
+//! clients to a gateway that is built from it. A change of only the timeouts needs no check, so it
+//! also takes effect while the server stalls.
 
 use std::fmt::Display;
 
@@ -17,6 +18,8 @@ use crate::net::topology::Choice;
 use crate::net::upstream::CallError;
 use crate::telemetry::advice;
 use crate::telemetry::findings::Finding;
+
+const RELOADED: &str = "read the configuration again: new sessions follow it";
 
 /// The state of reloads.
 #[derive(Default)]
@@ -36,8 +39,8 @@ pub(super) struct Checked {
 #[derive(Clone, Copy)]
 enum Request {
     Running,
-    /// The configuration has stayed. The report waits for fresh findings until this deadline,
-    /// because `gateway setup` judges the gateway by them.
+    /// The reload has not checked the fence. The report waits for fresh findings until this
+    /// deadline, because `gateway setup` judges the gateway by them.
     Rechecking(Instant),
 }
 
@@ -68,6 +71,13 @@ impl Server {
         let Some(config) = self.changed_config() else {
             return self.keep_config();
         };
+        if differs_only_in_timeouts(&self.config, &config) {
+            return self.change_timeouts(config);
+        }
+        match self.gateway.primary().and_then(|it| it.absence()) {
+            Some(reason) => tracing::warn!("the reload waits for the server, because {reason}"),
+            None => tracing::info!("the reload takes effect once the server has passed its check"),
+        }
         let following = Following::probe(&config, Some(self));
         let address = self.address.clone();
         self.reloads.running.start(async move {
@@ -144,7 +154,25 @@ impl Server {
         Some(config)
     }
 
-    /// Ends a reload that has changed nothing.
+    /// Serves new clients with other timeouts. The primary and the findings stay as they are, so
+    /// such a reload cannot end the refusals of a broken fence.
+    fn change_timeouts(&mut self, config: Config) {
+        self.take_deferred_findings();
+        let at_primary = pinned(&config, self.following.as_ref());
+        match self.gateway.successor(&at_primary) {
+            Some(Ok(next)) => {
+                let previous = self.phase_after(&config, self.following.as_ref());
+                self.config = config;
+                self.replace(next, previous);
+                tracing::info!("{RELOADED}");
+            }
+            Some(Err(error)) => log_failure(&error),
+            None => {}
+        }
+        self.keep_config();
+    }
+
+    /// Ends a reload that has not checked the fence.
     fn keep_config(&mut self) {
         self.take_deferred_findings();
         if self.reloads.is_requested() {
@@ -164,7 +192,18 @@ impl Server {
         let Some(next) = self.gateway.successor(&at_primary).transpose()? else {
             return Ok(false);
         };
-        let previous = match &config.upstream {
+        let previous = self.phase_after(&config, following.as_ref());
+        (self.config, self.following) = (config, following);
+        self.replace(next, previous);
+        self.take_findings(found);
+        tracing::info!("{RELOADED}");
+        self.follow();
+        Ok(true)
+    }
+
+    /// Returns the current gateway's life cycle state once another configuration has replaced it.
+    fn phase_after(&self, config: &Config, following: Option<&Following>) -> Phase {
+        match &config.upstream {
             // End the old Redis sessions, because their permissions derive from the guard rules
             // that they began with.
             Upstream::Redis(_) => self.stopping(),
@@ -172,15 +211,9 @@ impl Server {
             // the new gateway.
             Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
             // End the sessions on the previous server, because its fence is not checked any more.
-            server if !self.has_fence_of(server, following.as_ref()) => self.stopping(),
+            server if !self.has_fence_of(server, following) => self.stopping(),
             _ => Phase::Replaced,
-        };
-        (self.config, self.following) = (config, following);
-        self.replace(next, previous);
-        self.take_findings(found);
-        tracing::info!("read the configuration again: new sessions follow it");
-        self.follow();
-        Ok(true)
+        }
     }
 
     /// Returns whether another configuration leads to the database that is served now.
@@ -194,6 +227,17 @@ impl Server {
             _ => own == other,
         }
     }
+}
+
+fn differs_only_in_timeouts(old: &Config, new: &Config) -> bool {
+    old.is_equivalent(&Config {
+        handshake_timeout: old.handshake_timeout,
+        admission_timeout: old.admission_timeout,
+        stall_timeout: old.stall_timeout,
+        stall_timeout_off_by: old.stall_timeout_off_by,
+        drain_timeout: old.drain_timeout,
+        ..new.clone()
+    })
 }
 
 /// Checks a configuration's fence, and then probes its SQL servers again.
