@@ -391,13 +391,18 @@ impl Server {
         }
     }
 
-    /// Moves the newest gateway to this life cycle state. `Stopping` also applies to all its
-    /// predecessors.
+    /// Moves the newest gateway to this life cycle state. A state that ends sessions also applies
+    /// to all its predecessors.
     fn tell(&self, phase: Phase) {
-        let ends = matches!(phase, Phase::Stopping(_));
+        let is_restart = matches!(phase, Phase::Restarted(_));
+        let ends = is_restart || matches!(phase, Phase::Stopping(_));
         let affected = if ends { self.phases.len() } else { 1 };
         for gateway in self.phases.iter().rev().take(affected) {
-            gateway.send_replace(phase);
+            // A restart must not spare sessions that are already due to end.
+            let is_stopping = matches!(*gateway.borrow(), Phase::Stopping(_));
+            if !(is_restart && is_stopping) {
+                gateway.send_replace(phase);
+            }
         }
     }
 

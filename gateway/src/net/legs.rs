@@ -11,7 +11,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::buffer::Buffer;
 use super::listen::Peer;
-use super::phase::Leave;
+use super::phase::{Leave, ServerProcess};
 use super::stream::{Stream, poll_read, written};
 use super::window::{self, Window};
 use crate::limits::UNACKNOWLEDGED_MAX;
@@ -125,6 +125,13 @@ impl Legs {
     pub(crate) fn tolerating_closed_window(mut self) -> Legs {
         self.window = Some(Window::new(UNACKNOWLEDGED_MAX));
         self
+    }
+
+    /// Lets the session outlast the gateway's discovery of the server process that it has reached.
+    /// Fails if the gateway has discovered another one during the login.
+    pub(crate) fn reach(&mut self, server: Option<ServerProcess>) -> Result<(), End> {
+        let is_current = self.leave.as_mut().is_none_or(|it| it.reach(server));
+        is_current.then_some(()).ok_or(End::Stopping)
     }
 
     /// Whether TLS may still buffer bytes for the server.

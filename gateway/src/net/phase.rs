@@ -2,6 +2,7 @@
 //! ends at a moment when nothing is in flight.
 
 use std::future::pending;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
@@ -17,8 +18,23 @@ pub(crate) enum Phase {
     Serving,
     /// A successor accepts new clients. This gateway's sessions continue.
     Replaced,
+    /// Like `Replaced`, but the server's address leads to this new process. Sessions end at once,
+    /// unless they have reached that process already.
+    Restarted(ServerProcess),
     /// Sessions end as soon as they are idle, and at this deadline at the latest.
     Stopping(Instant),
+}
+
+/// Identifies one run of a database server by a hash of its ID, so that a [`Phase`] is `Copy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ServerProcess(u64);
+
+impl ServerProcess {
+    pub(crate) fn of(incarnation: &str) -> ServerProcess {
+        let mut hasher = DefaultHasher::new();
+        incarnation.hash(&mut hasher);
+        ServerProcess(hasher.finish())
+    }
 }
 
 /// A subscription to a gateway's life cycle state: serving, replaced or stopping.
@@ -40,6 +56,21 @@ pub(crate) async fn stopping(mut phases: Phases) -> Instant {
     match phase {
         Ok(Phase::Stopping(last)) => last,
         _ => pending().await,
+    }
+}
+
+/// Waits until a session on this server must end, and returns its deadline.
+async fn ending(mut phases: Phases, server: Option<ServerProcess>) -> Instant {
+    let ends = |phase: &Phase| match phase {
+        Phase::Serving | Phase::Replaced => false,
+        Phase::Restarted(process) => Some(*process) != server,
+        Phase::Stopping(_) => true,
+    };
+    let phase = phases.wait_for(ends).await.map(|phase| *phase);
+    match phase {
+        Ok(Phase::Stopping(last)) => last,
+        Ok(_) => Instant::now(),
+        Err(_) => pending().await,
     }
 }
 
@@ -65,7 +96,7 @@ impl Leave {
     pub(crate) fn new(phases: Phases) -> Leave {
         Leave {
             waits: Some(Waits {
-                stopping: Box::pin(stopping(phases.clone())),
+                stopping: Box::pin(ending(phases.clone(), None)),
                 waker: Waker::noop().clone(),
             }),
             phases,
@@ -73,6 +104,15 @@ impl Leave {
             last: None,
             rest: None,
         }
+    }
+
+    /// Records the process that the session has reached, before the first poll. Returns `false` if
+    /// the gateway has left that process during the login.
+    pub(crate) fn reach(&mut self, server: Option<ServerProcess>) -> bool {
+        if let Some(waits) = &mut self.waits {
+            waits.stopping = Box::pin(ending(self.phases.clone(), server));
+        }
+        !matches!(*self.phases.borrow(), Phase::Restarted(new) if Some(new) != server)
     }
 
     /// Resets the idle timer, because bytes have moved.
@@ -144,6 +184,20 @@ mod tests {
         poll_fn(|cx| leave.poll(cx, true)).await;
         drop(leave);
         gateway.closed().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restart_ends_all_sessions_but_those_on_the_new_process() {
+        let [old, new] = ["old", "new"].map(ServerProcess::of);
+        for (server, survives) in [(None, false), (Some(old), false), (Some(new), true)] {
+            let (gateway, phases) = watch::channel(Phase::Serving);
+            let (mut open, mut late) = (Leave::new(phases.clone()), Leave::new(phases));
+            assert!(open.reach(server));
+            gateway.send_replace(Phase::Restarted(new));
+            assert_eq!(late.reach(server), survives);
+            let end = tokio::time::timeout(REST, poll_fn(|cx| open.poll(cx, false)));
+            assert_eq!(end.await.is_err(), survives);
+        }
     }
 
     #[tokio::test]

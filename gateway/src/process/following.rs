@@ -1,5 +1,8 @@
 //! Moves the process to a new primary: a new generation of the gateway takes the clients, and the
 //! sessions on the previous server end.
+//!
+//! A server can restart between two probes. Clients then reach its new process before the gateway
+//! knows of it. Their sessions continue, and their logins wait for the check of that process.
 
 use std::sync::Arc;
 
@@ -11,7 +14,7 @@ use super::checking::{check_within, missing_tls};
 use super::{ServeError, Server};
 use crate::config::{Config, Endpoint, Upstream};
 use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT};
-use crate::net::phase::Phase;
+use crate::net::phase::{Phase, ServerProcess};
 use crate::net::tasks::SpawnBoxed as _;
 use crate::net::topology::{self, Choice, Found, Listed, Primary, Survey, Topology};
 use crate::telemetry::findings::Finding;
@@ -23,6 +26,8 @@ pub(super) struct Following {
     listed: Listed,
     /// The server that the newest gateway instance was built for.
     used: Option<Found>,
+    /// Whether sessions on a restarted server are open, although its check has not succeeded yet.
+    has_spared_sessions: bool,
     /// The state for probing the servers, until its task is started.
     survey: Option<(Survey, watch::Sender<Choice>)>,
     task: JoinSet<()>,
@@ -75,6 +80,7 @@ impl Following {
             choices,
             listed: survey.listed(),
             used,
+            has_spared_sessions: false,
             survey: Some((survey, sender)),
             task: JoinSet::new(),
         }
@@ -135,6 +141,21 @@ impl Following {
     }
 }
 
+/// Returns the state of the current gateway if `new` may be the SQL server `old` after a restart.
+/// That state spares only sessions that are certain to be on the new process.
+fn phase_after_restart(upstream: &Upstream, old: &Found, new: &Found) -> Option<Phase> {
+    let [old_name, new_name] = [old, new].map(|it| Some(it.incarnation.rsplit_once('@')?.0));
+    match upstream {
+        _ if old.endpoint != new.endpoint => None,
+        // Each session has asked for its server's ID.
+        Upstream::Postgres(_) => Some(Phase::Restarted(ServerProcess::of(&new.incarnation))),
+        // The ID is `HOST:PORT/SERVER_ID@START`. Two processes cannot share a host's port, so the
+        // old one is gone with all its sessions.
+        Upstream::Mysql(_) if old_name.is_some() && old_name == new_name => Some(Phase::Replaced),
+        _ => None,
+    }
+}
+
 /// Whether two configurations ask the same Sentinels about the same primary, so that their epochs
 /// can be compared.
 fn share_sentinels(one: &Config, other: &Config) -> bool {
@@ -177,6 +198,9 @@ impl Server {
     /// not running yet.
     pub(super) fn follow(&mut self) {
         self.switch.cancel();
+        if self.take_spared_sessions() {
+            self.end_sessions(Phase::Stopping(Instant::now()));
+        }
         let (Some(following), Some(primary)) = (&mut self.following, self.gateway.primary()) else {
             return;
         };
@@ -194,13 +218,20 @@ impl Server {
                 if following.incarnation() == Some(found.incarnation.as_str()) {
                     return conclude(&primary, &endpoint, self.change_address(found));
                 }
-                // A retry keeps the reason of the last failure. Any other reason is out of date.
-                if !is_retry || primary.absence().is_none() {
+                let (old, was_present) = (following.used.take(), primary.absence().is_none());
+                let restarted = old.as_ref().filter(|_| was_present);
+                let restarted = restarted
+                    .and_then(|old| phase_after_restart(&self.config.upstream, old, &found));
+                following.has_spared_sessions = restarted.is_some();
+                if restarted.is_some() {
+                    primary.begin_restart_check();
+                } else if !is_retry || was_present {
+                    // A retry keeps the reason of the last failure. Other reasons are out of date.
                     primary.lose("the gateway is switching to a new primary, and checks it first");
                 }
                 let upstream = following.topology.at(&endpoint);
-                if following.used.take().is_some() {
-                    self.end_sessions();
+                if old.is_some() {
+                    self.end_sessions(restarted.unwrap_or(Phase::Stopping(Instant::now())));
                 }
                 self.switch.start(async move {
                     let findings = check_within(&upstream, FENCE_LOOK_TIMEOUT).await;
@@ -222,7 +253,7 @@ impl Server {
                 lose(&primary, &reason);
                 primary.record(None);
                 if following.used.take().is_some() {
-                    self.end_sessions();
+                    self.end_sessions(Phase::Stopping(Instant::now()));
                 }
             }
         }
@@ -255,6 +286,9 @@ impl Server {
     pub(super) fn finish_switch(&mut self, Switch { found, findings }: Switch) {
         let endpoint = found.endpoint.clone();
         let switched = findings.and_then(|findings| self.switch_to(found, findings));
+        if self.take_spared_sessions() && switched.is_err() {
+            self.end_sessions(Phase::Stopping(Instant::now()));
+        }
         if let Some(primary) = self.gateway.primary() {
             conclude(primary, &endpoint, switched);
         }
@@ -273,7 +307,8 @@ impl Server {
         };
         following.used = Some(found);
         next.telemetry().metrics.primary_changes.inc();
-        let previous = match next.primary().is_some_and(|it| it.is_assumed()) {
+        let is_assumed = next.primary().is_some_and(|it| it.is_assumed());
+        let previous = match is_assumed || following.has_spared_sessions {
             true => Phase::Replaced,
             false => self.stopping(),
         };
@@ -282,12 +317,17 @@ impl Server {
         Ok(())
     }
 
-    /// Ends all client sessions at once: on a replaced primary, an open transaction holds locks
-    /// that replication needs, and could commit after a failback. New clients wait in a fresh
-    /// instance of the gateway.
-    fn end_sessions(&mut self) {
+    fn take_spared_sessions(&mut self) -> bool {
+        let following = self.following.as_mut();
+        following.is_some_and(|it| std::mem::take(&mut it.has_spared_sessions))
+    }
+
+    /// Ends client sessions at once, unless `previous` spares them. On a replaced primary, an open
+    /// transaction holds locks that replication needs, and could commit after a failback. New
+    /// clients wait in a fresh instance of the gateway.
+    fn end_sessions(&mut self, previous: Phase) {
         match self.gateway.successor(&self.config) {
-            Some(Ok(next)) => self.replace(next, Phase::Stopping(Instant::now())),
+            Some(Ok(next)) => self.replace(next, previous),
             Some(Err(error)) => tracing::error!(
                 %error,
                 "cannot close the open sessions on the former primary; restart the gateway to \

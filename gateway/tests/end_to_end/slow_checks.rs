@@ -1,6 +1,7 @@
 //! A slow check of the fence finishes, and holds up nothing but a new primary. A forwarder holds
 //! back one of the check's queries. `mysql::slow_checks` runs the shared scenarios too.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +10,17 @@ use gateway::backend::postgres::check::check;
 use gateway::limits::{CHECK_QUERY_TIMEOUT, RECHECK_TIMEOUT};
 use gateway::net::upstream::CallError;
 use gateway::telemetry::findings::Finding;
+use lockd::dev::DevCell;
 use lockd_testbed::Server;
 use lockd_testbed::forwarder::Forwarder;
 use rustix::process::Signal;
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 
 use crate::common::{
-    Bed, GatewayProcess, connect, in_time, run_gateway, start_gateway, start_server, try_connect,
-    until,
+    Bed, GatewayProcess, SHORT_TIMEOUT, connect, in_time, run_gateway, start_gateway, start_server,
+    try_connect, until, with_startup_tickets,
 };
 use crate::monitoring::{get, metric};
 
@@ -25,6 +28,32 @@ use crate::monitoring::{get, metric};
 const QUERY: &str = "pg_read_all_stats";
 
 const OPEN_FENCE: &str = "alter table orders disable trigger all";
+
+/// A lock that a real cell has granted, for a gateway that must have its ticket confirmed.
+pub(crate) struct Grant {
+    pub(crate) ticket: String,
+    _held: (lockd_client::LockGuard, lockd_client::Client),
+    cell: DevCell,
+}
+
+impl Grant {
+    pub(crate) async fn of(lock: &str) -> Grant {
+        let cell = DevCell::start(None).unwrap();
+        let client = lockd_client::Client::builder().config_file(cell.client_config());
+        let client = client.unwrap().connect().await.unwrap();
+        let guard = client.lock(lock).acquire().await.unwrap();
+        Grant {
+            ticket: guard.ticket().unwrap().to_string(),
+            _held: (guard, client),
+            cell,
+        }
+    }
+
+    /// Returns a gateway's configuration with this cell.
+    pub(crate) fn with_cell(&self, text: &str) -> String {
+        text.replace("client.toml", self.cell.gateway_config().to_str().unwrap())
+    }
+}
 
 /// A gateway process behind a forwarder.
 pub(crate) struct Site {
@@ -83,6 +112,40 @@ impl Site {
         self.gateway.signal(Signal::TERM);
         let code = spawn_blocking(move || self.gateway.wait()).await;
         assert_eq!(code.unwrap(), Some(0));
+    }
+
+    /// Restarts the server between two probes, which contain the word `probe`. A session that
+    /// begins before the next probe, and a login that has begun by then, must both succeed.
+    pub(crate) async fn work_across_restart<S>(
+        &self,
+        (server, probe): (&mut Server, &'static str),
+        log_in: impl AsyncFn(SocketAddr) -> S,
+        work: impl AsyncFn(&mut S),
+    ) {
+        // The paused gateway cannot notice that the server is down.
+        self.gateway.signal(Signal::STOP);
+        server.stop();
+        server.run().unwrap();
+        self.forwarder.line.hold_requests(Some(probe));
+        self.gateway.signal(Signal::CONT);
+        let mut early = log_in(self.gateway.address).await;
+
+        let client = Forwarder::to(self.gateway.address).await.unwrap();
+        client.line.hold_requests(Some("app"));
+        let (mut late, ()) = tokio::join!(log_in(client.address), async {
+            until_held(&client, 1).await;
+            self.gateway.signal(Signal::STOP);
+            release(&self.forwarder).await;
+            self.forwarder.line.hold_requests(Some(self.query));
+            self.gateway.signal(Signal::CONT);
+            until(async || get(&self.dir, "/readyz").await.contains("switching")).await;
+            release(&client).await;
+            work(&mut early).await;
+            until_held(&self.forwarder, 1).await;
+            release(&self.forwarder).await;
+        });
+        work(&mut early).await;
+        work(&mut late).await;
     }
 
     /// Starts a check by SIGHUP, and waits until its query is held.
@@ -175,6 +238,50 @@ async fn a_reload_that_outlasts_a_stall_ends_no_session() {
     let url = bed.url("postgres", site.gateway.address);
     until(async || try_connect(&url).await.is_ok()).await;
     session.batch_execute("select 1").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_reload_of_only_timeouts_needs_no_server_and_keeps_the_findings() {
+    let bed = Bed::new().await;
+    let site = site_of(&bed).await;
+    site.metric("fence_open").await;
+    bed.admin().await.batch_execute(OPEN_FENCE).await.unwrap();
+    site.gateway.signal(Signal::HUP);
+    until(async || site.metric("fence_open").await == 1.0).await;
+    site.forwarder.line.cut();
+    let file = site.dir.join("gateway.toml");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, format!("handshake_timeout = '1s'\n{text}")).unwrap();
+    site.gateway.signal(Signal::HUP);
+    // Under the default timeout, a silent client stays connected for much longer.
+    until(async || {
+        let mut client = TcpStream::connect(site.gateway.address).await.unwrap();
+        let closed = tokio::time::timeout(SHORT_TIMEOUT, client.read_u8());
+        closed.await.is_ok()
+    })
+    .await;
+    assert_eq!(site.metric("fence_open").await, 1.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_on_a_restarted_server_outlast_its_discovery() {
+    let mut bed = Bed::on(Arc::new(start_server())).await;
+    let grant = Grant::of("orders/1").await;
+    let (text, url) = (
+        grant.with_cell(&bed.config_text()),
+        bed.url("app", "ADDRESS"),
+    );
+    let site = Site::new(bed.dir.path(), &text, &bed.server, QUERY).await;
+    let log_in = async |address: SocketAddr| {
+        let url = url.replace("ADDRESS", &address.to_string());
+        connect(&with_startup_tickets(&url, &grant.ticket)).await
+    };
+    let server = (Arc::get_mut(&mut bed.server).unwrap(), "'wal_level')");
+    Box::pin(site.work_across_restart(server, log_in, async |client| {
+        let write = "update orders set v = 'new' where id = 1";
+        client.batch_execute(write).await.unwrap();
+    }))
+    .await;
 }
 
 #[tokio::test]

@@ -91,8 +91,13 @@ pub(crate) fn give_up() {
     let _ = LOGIN.try_with(|login| login.state.borrow_mut().has_given_up = true);
 }
 
-/// Holds a login while the primary is missing only because it is stalled.
+/// Holds a login while the primary is missing only because it is stalled, or has just restarted.
 pub(crate) async fn outwait(primary: &Primary) {
+    if primary.absence().is_some()
+        && let Ok(patience) = LOGIN.try_with(|login| login.bounds.patience)
+    {
+        Box::pin(primary.await_restart_check(patience.admission_timeout)).await;
+    }
     while primary.absence().is_some() && extend() {
         drop(timeout(LINGERING_PAUSE, primary.changed()).await);
     }

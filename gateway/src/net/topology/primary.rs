@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::primary_probe::PrimaryProbe;
 use crate::limits::{
@@ -35,6 +35,8 @@ pub(crate) struct Primary {
 struct Absence {
     reason: String,
     since: Instant,
+    /// Whether the gateway is only checking a server that has restarted between two probes.
+    is_restart: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -120,11 +122,32 @@ impl Primary {
 
     /// Records that there is no primary. Returns whether the reason is new.
     pub(crate) fn lose(&self, reason: &str) -> bool {
+        self.set_absence(reason, false)
+    }
+
+    /// Records that the primary has restarted, and is being checked.
+    pub(crate) fn begin_restart_check(&self) {
+        let reason = "the gateway is switching to a restarted server, and checks it first";
+        self.set_absence(reason, true);
+    }
+
+    /// Waits while a restarted primary is being checked, but at most for `patience`.
+    pub(crate) async fn await_restart_check(&self, patience: Duration) {
+        let mut absence = self.absence.subscribe();
+        let checked = absence.wait_for(|it| !it.as_ref().is_some_and(|it| it.is_restart));
+        drop(timeout(patience, checked).await);
+    }
+
+    fn set_absence(&self, reason: &str, is_restart: bool) -> bool {
         self.absence.send_if_modified(|absence| {
             let is_new = absence.as_ref().is_none_or(|last| last.reason != reason);
             let since = absence.as_ref().map_or_else(Instant::now, |it| it.since);
             let reason = reason.to_owned();
-            *absence = Some(Absence { reason, since });
+            *absence = Some(Absence {
+                reason,
+                since,
+                is_restart,
+            });
             is_new
         })
     }

@@ -17,6 +17,7 @@ use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::limits::{FORGET_PAUSE_FIRST, FORGET_PAUSE_MAX};
+use crate::net::phase::ServerProcess;
 use crate::net::upstream::CallError;
 
 /// The fencing state of a client's session in front of PostgreSQL.
@@ -61,6 +62,12 @@ impl Writer {
             succeeded: 0,
             is_in_doubt: false,
         }
+    }
+
+    /// Returns the server process that the session has reached, if it is known.
+    pub(crate) fn server_process(&self) -> Option<ServerProcess> {
+        let server = self.facts.reached?.server;
+        Some(ServerProcess::of(&server.to_string()))
     }
 
     /// Builds the writer of a login that the server has refused, for `Session::make_room`.

@@ -111,6 +111,9 @@ impl Shell {
     }
 
     async fn relay_to_end(&mut self) -> End {
+        if let Err(end) = self.legs.reach(self.session.writer.server_process()) {
+            return end;
+        }
         loop {
             match poll_fn(|cx| self.poll_relay(cx)).await {
                 Ok(request) => Box::pin(self.ask(request)).await,
