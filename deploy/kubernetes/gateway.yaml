@@ -74,7 +74,7 @@ spec:
           resources:
             requests:
               cpu: 500m
-              memory: 64Mi
+              memory: 256Mi
           volumeMounts:
             - { name: config, mountPath: /etc/lockd, readOnly: true }
             - { name: tmp, mountPath: /tmp }

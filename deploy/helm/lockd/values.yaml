@@ -54,7 +54,8 @@ gateway:
   # How long a gateway that is being replaced keeps serving its open connections. Cover your longest
   # job. A pool never closes its connections, so it keeps each old pod for the whole time.
   drainSeconds: 15
-  resources: { requests: { cpu: 500m, memory: 64Mi } }
+  # Covers the budget for large messages. Each connection needs about 100 KiB more.
+  resources: { requests: { cpu: 500m, memory: 256Mi } }
   nodeSelector: {}
   tolerations: []
 

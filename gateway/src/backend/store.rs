@@ -21,3 +21,4 @@ pub mod http;
 mod key;
 mod problem;
 pub mod sweeping;
+mod values;

@@ -30,6 +30,9 @@ pub const STORE_BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// connections.
 pub const STORE_QUEUE_MAX: usize = 1024;
 
+/// Bytes of the store's file that are cached in the gateway's memory. redb's default is 1 GiB.
+pub const STORE_CACHE_BYTES: usize = 32 * 1024 * 1024;
+
 /// Pause between two attempts to reopen the store after a disk failure, and before the first write
 /// afterwards. Opening the database reads all of it.
 pub const STORE_REOPEN_PAUSE: Duration = Duration::from_secs(1);

@@ -1,5 +1,12 @@
 //! A buffer of fixed capacity between a socket that is read and one that is written. The protocol
-//! decides which bytes may be written, and when.
+//! decides which bytes may be written, and when. Memory beyond that capacity needs a share of the
+//! process's [`budget`].
+
+pub(crate) mod budget;
+
+use std::collections::VecDeque;
+
+use bytes::{Buf, Bytes};
 
 use crate::limits::FIRST_BUFFER_BYTES;
 
@@ -7,6 +14,7 @@ use crate::limits::FIRST_BUFFER_BYTES;
 #[derive(Clone, Debug)]
 pub(crate) struct Buffer {
     /// Shorter than `capacity` only as long as the buffered bytes have never reached its end.
+    /// Longer only for one large message, which then ends exactly at its end.
     bytes: Box<[u8]>,
     capacity: usize,
     start: usize,
@@ -19,6 +27,13 @@ pub(crate) struct Buffer {
     discarding: u64,
     /// Bytes that the gateway has injected, which are written before all buffered ones.
     ahead: Vec<u8>,
+    /// Injected bytes that precede `ahead`. Each large piece has its own allocation, which is
+    /// neither copied nor kept after it has been written.
+    pieces: VecDeque<Bytes>,
+    /// Whether [`Buffer::reserve`] leaves the allocation to the buffer's owner.
+    is_rationed: bool,
+    /// The length of the message that waits for that allocation, or zero.
+    wanted: usize,
     /// The number of approved bytes that precede those held back by [`Buffer::hold`].
     before_held: Option<usize>,
 }
@@ -35,6 +50,9 @@ impl Buffer {
             passing: 0,
             discarding: 0,
             ahead: Vec::new(),
+            pieces: VecDeque::new(),
+            is_rationed: false,
+            wanted: 0,
             before_held: None,
         }
     }
@@ -62,9 +80,10 @@ impl Buffer {
 
     /// Returns the bytes that may be written now.
     pub(crate) fn cleared(&self) -> &[u8] {
-        let approved = match self.ahead.is_empty() {
-            true => self.filled().get(..self.cleared).unwrap_or_default(),
-            false => &self.ahead,
+        let approved = match self.pieces.front() {
+            Some(piece) => piece,
+            None if self.ahead.is_empty() => self.filled().get(..self.cleared).unwrap_or_default(),
+            None => &self.ahead[..],
         };
         let before_held = self.before_held.and_then(|count| approved.get(..count));
         before_held.unwrap_or(approved)
@@ -73,8 +92,9 @@ impl Buffer {
     /// Keeps the bytes that are approved or inserted from now on from being written, until
     /// [`Buffer::release`]. No approved bytes may still have to arrive.
     pub(crate) fn hold(&mut self) {
+        let pieces: usize = self.pieces.iter().map(Bytes::len).sum();
         self.before_held
-            .get_or_insert(self.ahead.len() + self.cleared);
+            .get_or_insert(pieces + self.ahead.len() + self.cleared);
     }
 
     pub(crate) fn release(&mut self) {
@@ -94,6 +114,16 @@ impl Buffer {
     pub(crate) fn sent(&mut self, count: usize) {
         if let Some(before_held) = &mut self.before_held {
             *before_held = before_held.saturating_sub(count);
+        }
+        if let Some(piece) = self.pieces.front_mut() {
+            piece.advance(count.min(piece.len()));
+            if piece.is_empty() {
+                self.pieces.pop_front();
+            }
+            if self.pieces.is_empty() {
+                self.pieces.shrink_to_fit();
+            }
+            return;
         }
         if !self.ahead.is_empty() {
             self.ahead.drain(..count.min(self.ahead.len()));
@@ -131,7 +161,18 @@ impl Buffer {
 
     /// Queues bytes to be written before all buffered ones.
     pub(crate) fn put_ahead(&mut self, bytes: &[u8]) {
-        self.ahead.extend_from_slice(bytes);
+        match bytes.len() > self.capacity {
+            true => self.put_piece(Bytes::copy_from_slice(bytes)),
+            false => self.ahead.extend_from_slice(bytes),
+        }
+    }
+
+    /// Like [`Buffer::put_ahead`], but copies only as much as fits the capacity.
+    pub(crate) fn share_ahead(&mut self, bytes: &Bytes) {
+        match bytes.len() > self.capacity || self.is_backlogged() && !bytes.is_empty() {
+            true => self.put_piece(bytes.clone()),
+            false => self.ahead.extend_from_slice(bytes),
+        }
     }
 
     /// Queues bytes to be written after all approved ones. None of those may still have to arrive.
@@ -145,6 +186,10 @@ impl Buffer {
         self.move_cleared_ahead();
         let here = count.min(self.rest().len() as u64);
         self.consume(here as usize);
+        // The caller may have inserted a copy of the discarded bytes, which must not double them.
+        if self.is_enlarged() && here > self.capacity as u64 {
+            self.relocate(self.bytes.len() - self.start);
+        }
         self.discarding = count - here;
     }
 
@@ -155,7 +200,7 @@ impl Buffer {
 
     /// Whether so many inserted bytes are unwritten that the protocol must not add more.
     pub(crate) fn is_backlogged(&self) -> bool {
-        self.ahead.len() >= self.capacity
+        self.ahead.len() >= self.capacity || !self.pieces.is_empty()
     }
 
     /// Joins inserted bytes with the approved ones behind them, so that one write takes both.
@@ -165,17 +210,49 @@ impl Buffer {
         }
     }
 
-    /// Makes room for a message of this length, beyond the capacity, until the buffer is next
-    /// empty.
+    /// Makes room for all of the message at the start of [`Buffer::rest`]. A rationed buffer only
+    /// records the length, for [`Buffer::take_wanted`].
     pub(crate) fn reserve(&mut self, length: usize) {
-        if length > self.bytes.len() {
-            self.resize(length);
+        if length <= self.capacity || self.is_enlarged() {
+            return;
         }
+        match self.is_rationed {
+            true => self.wanted = length,
+            false => self.enlarge(length),
+        }
+    }
+
+    /// Lets the buffer grow only by [`Buffer::enlarge`].
+    pub(crate) fn ration(&mut self) {
+        self.is_rationed = true;
+    }
+
+    /// Returns the length that [`Buffer::reserve`] has recorded since the last call, or zero.
+    pub(crate) fn take_wanted(&mut self) -> usize {
+        std::mem::take(&mut self.wanted)
+    }
+
+    /// Allocates room for the next message, and for nothing behind it. So the buffer is empty, and
+    /// shrinks again, as soon as that message has been written.
+    pub(crate) fn enlarge(&mut self, length: usize) {
+        self.relocate(self.cleared + length);
+    }
+
+    pub(crate) fn is_enlarged(&self) -> bool {
+        self.bytes.len() > self.capacity
+    }
+
+    /// Whether a large message, or a copy of one, is still in memory.
+    pub(crate) fn exceeds_capacity(&self) -> bool {
+        self.is_enlarged() || !self.pieces.is_empty()
     }
 
     /// Whether the buffer has room for more bytes.
     pub(crate) fn has_room(&self) -> bool {
-        self.end - self.start < self.bytes.len()
+        match self.is_enlarged() {
+            true => self.end < self.bytes.len(),
+            false => self.end - self.start < self.bytes.len(),
+        }
     }
 
     /// Returns the space to read into, which is empty only if the buffer is full.
@@ -183,10 +260,7 @@ impl Buffer {
         if self.start == self.end {
             self.start = 0;
             self.end = 0;
-            if self.bytes.len() > self.capacity {
-                self.resize(self.capacity);
-            }
-        } else if self.end == self.bytes.len() {
+        } else if self.end == self.bytes.len() && !self.is_enlarged() {
             self.bytes.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
@@ -209,6 +283,9 @@ impl Buffer {
     /// Discards the first `count` buffered bytes, none of which may be approved for writing.
     pub(crate) fn consume(&mut self, count: usize) {
         self.start = (self.start + count).min(self.end);
+        if self.is_enlarged() && self.start == self.end {
+            self.relocate(0);
+        }
     }
 
     /// Appends bytes, and returns how many fit.
@@ -226,21 +303,34 @@ impl Buffer {
     /// Allocates the whole capacity, unless there is already space after `end`.
     fn allocate_beyond(&mut self, end: usize) {
         if end >= self.bytes.len() && self.bytes.len() < self.capacity {
-            self.resize(self.capacity);
+            self.relocate(0);
         }
     }
 
-    fn resize(&mut self, length: usize) {
-        let mut bytes = std::mem::take(&mut self.bytes).into_vec();
-        bytes.resize(length, 0);
-        self.bytes = bytes.into_boxed_slice();
+    /// Moves the buffered bytes to a new allocation of this length, or of the capacity.
+    fn relocate(&mut self, length: usize) {
+        let filled = self.filled();
+        let mut bytes = vec![0; length.max(self.capacity).max(filled.len())].into_boxed_slice();
+        bytes.split_at_mut(filled.len()).0.copy_from_slice(filled);
+        (self.start, self.end, self.bytes) = (0, filled.len(), bytes);
+    }
+
+    fn put_piece(&mut self, piece: Bytes) {
+        if !self.ahead.is_empty() {
+            self.pieces
+                .push_back(std::mem::take(&mut self.ahead).into());
+        }
+        self.pieces.push_back(piece);
     }
 
     fn move_cleared_ahead(&mut self) {
-        let cleared = self.start..self.start + std::mem::take(&mut self.cleared);
-        self.start = cleared.end;
-        self.ahead
-            .extend_from_slice(self.bytes.get(cleared).unwrap_or_default());
+        let count = std::mem::take(&mut self.cleared);
+        let cleared = self.bytes.get(self.start..self.start + count);
+        match cleared.unwrap_or_default() {
+            large if count > self.capacity => self.put_piece(Bytes::copy_from_slice(large)),
+            small => self.ahead.extend_from_slice(small),
+        }
+        self.consume(count);
     }
 }
 
@@ -273,6 +363,41 @@ mod tests {
         buffer.discard(22);
         assert_eq!(buffer.push(b"0123456789"), 8);
         assert_eq!(buffer.rest(), b"234567");
+    }
+
+    #[test]
+    fn an_enlarged_buffer_takes_one_message_and_shrinks_behind_it() {
+        let mut buffer = Buffer::new(8);
+        buffer.ration();
+        buffer.push(b"ab012345");
+        buffer.pass(2);
+        buffer.reserve(10);
+        assert!(!buffer.has_room() && buffer.take_wanted() == 10);
+        buffer.enlarge(10);
+        assert_eq!(buffer.push(b"6789next"), 4);
+        buffer.pass(10);
+        buffer.sent(11);
+        assert!(buffer.exceeds_capacity() && buffer.room().is_empty());
+        buffer.sent(1);
+        assert!(!buffer.exceeds_capacity() && buffer.room().len() == 8);
+    }
+
+    #[test]
+    fn large_injected_bytes_keep_their_order_and_replace_their_original() {
+        let (mut buffer, mut out) = (Buffer::new(4), Vec::new());
+        buffer.reserve(9);
+        buffer.push(b"abcdefghi");
+        buffer.insert(b"<");
+        buffer.insert(b"ABCDEFG");
+        buffer.share_ahead(&Bytes::from_static(b">"));
+        buffer.discard(7);
+        buffer.pass(2);
+        assert!(!buffer.is_enlarged() && buffer.exceeds_capacity() && buffer.is_backlogged());
+        while let Some(&byte) = buffer.cleared().first() {
+            out.push(byte);
+            buffer.sent(1);
+        }
+        assert!(out == b"<ABCDEFG>hi" && !buffer.exceeds_capacity());
     }
 
     #[test]

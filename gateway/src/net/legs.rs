@@ -99,6 +99,8 @@ pub(crate) struct Legs {
     /// written bytes.
     flush_client: bool,
     flush_server: bool,
+    /// The number of bytes that were read from the client or written to it.
+    transferred: u64,
     leave: Option<Leave>,
 }
 
@@ -117,6 +119,7 @@ impl Legs {
             has_left_server: false,
             flush_client: false,
             flush_server: false,
+            transferred: 0,
         }
     }
 
@@ -137,6 +140,11 @@ impl Legs {
     /// Whether TLS may still buffer bytes for the server.
     pub(crate) fn has_unflushed_input(&self) -> bool {
         self.flush_server
+    }
+
+    /// Returns the number of bytes that [`Legs::poll_move`] has moved from and to the client.
+    pub(crate) fn transferred(&self) -> u64 {
+        self.transferred
     }
 
     /// Whether the client has sent EOF.
@@ -170,7 +178,8 @@ impl Legs {
         silent.server &= !moved;
         if let Some(discarded) = &mut self.discarded {
             moved |= discard(down, discarded)?;
-        } else if write(&mut self.client, cx, down).map_err(End::ClientBroke)? {
+        } else if let count @ 1.. = write(&mut self.client, cx, down).map_err(End::ClientBroke)? {
+            self.transferred += count as u64;
             (moved, self.flush_client, silent.client) = (true, true, false);
         }
         if self.flush_client
@@ -201,7 +210,10 @@ impl Legs {
         if hear_client && up.has_room() {
             let read = poll_read(&mut self.client, cx, up);
             match read.map_err(End::ClientBroke)? {
-                Poll::Ready(count) => (moved, self.client_ended) = (true, count == 0),
+                Poll::Ready(count) => {
+                    self.transferred += count as u64;
+                    (moved, self.client_ended) = (true, count == 0);
+                }
                 Poll::Pending => silent.client = true,
             }
         }
@@ -266,7 +278,7 @@ impl Legs {
 
     /// Writes and flushes the approved input. Returns whether either has made progress.
     fn send_input(&mut self, cx: &mut Context<'_>, up: &mut Buffer) -> io::Result<bool> {
-        let mut moved = write(&mut self.server, cx, up)?;
+        let mut moved = write(&mut self.server, cx, up)? > 0;
         self.flush_server |= moved;
         if self.flush_server {
             if let Some(window) = &mut self.window {
@@ -314,18 +326,18 @@ fn discard(buffer: &mut Buffer, total: &mut usize) -> Result<bool, End> {
     }
 }
 
-/// Writes the approved bytes of the buffer until the stream would block. Returns whether any were
-/// written.
-fn write(stream: &mut Stream, cx: &mut Context<'_>, buffer: &mut Buffer) -> io::Result<bool> {
-    let mut any = false;
+/// Writes the approved bytes of the buffer until the stream would block. Returns their number.
+fn write(stream: &mut Stream, cx: &mut Context<'_>, buffer: &mut Buffer) -> io::Result<usize> {
+    let mut total = 0;
     while !buffer.all_sent() {
         let Poll::Ready(sent) = Pin::new(&mut *stream).poll_write(cx, buffer.cleared()) else {
             break;
         };
-        buffer.sent(written(sent)?);
-        any = true;
+        let count = written(sent)?;
+        buffer.sent(count);
+        total += count;
     }
-    Ok(any)
+    Ok(total)
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! The limits on open files and on connections.
+//! The limits on open files, on connections and on memory.
+
+mod memory;
 
 use std::fs::File;
 use std::path::Path;

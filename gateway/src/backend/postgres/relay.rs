@@ -173,6 +173,8 @@ pub(super) enum Event {
 struct Held {
     admission: Admission,
     is_cancelled: bool,
+    /// The refusal of a large message that has got no memory.
+    shortage: Option<Refusal>,
 }
 
 /// The reason why the client's next message cannot be handled yet.
@@ -279,6 +281,11 @@ impl Relay {
     /// The request still needs its answer, in which an admission may list no passes.
     pub(super) fn cancel(&mut self) {
         self.held.is_cancelled = matches!(self.phase, Phase::Asking(_));
+    }
+
+    /// Refuses the message for which [`Relay::up`] wants more room.
+    pub(super) fn refuse_large_message(&mut self, refusal: Refusal) {
+        self.held.shortage = Some(refusal);
     }
 
     /// Records that the approved bytes may reach the server. Call this before each write.

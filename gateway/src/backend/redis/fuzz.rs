@@ -40,6 +40,7 @@ pub(super) fn requests(mut input: &[u8], step: usize) -> (Vec<Request>, Option<U
                 assert!(read > 0, "the buffer is full, and nothing goes on");
                 input = input.get(read..).unwrap_or_default();
             }
+            Err(Unreadable::NeedsRoom(_)) => reader.enlarge(),
             Err(error) => return (requests, Some(error)),
         }
     }

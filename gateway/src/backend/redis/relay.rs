@@ -17,6 +17,7 @@ use self::backlog::Backlog;
 use self::from_client::FromClient;
 use self::from_server::{Awaited, FromServer, Stop};
 use self::intercept::{Filter, Intercepted};
+use self::memory::Memory;
 use self::routing::Connection;
 use super::fence::reuse::KEPT_IDLE_MAX;
 use super::fence::session::Session;
@@ -25,6 +26,7 @@ use super::wire::resp::{self, Value};
 use super::wire::sentinel::emulation::Emulation;
 use crate::fence::refusal::Refusal;
 use crate::limits::ECHO_PATIENCE;
+use crate::net::buffer::Buffer;
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 use crate::telemetry::{Client, Refused};
@@ -34,6 +36,7 @@ pub(super) mod from_client;
 pub(super) mod from_server;
 mod guarded;
 pub(super) mod intercept;
+mod memory;
 mod redirected;
 mod routing;
 
@@ -42,6 +45,7 @@ pub(super) struct Relay {
     legs: Legs,
     from_client: FromClient,
     backlog: Backlog,
+    memory: Memory,
     from_server: FromServer,
     session: Session,
     sentinel: Option<Emulation>,
@@ -66,6 +70,7 @@ impl Relay {
             legs: Legs::new(client, server),
             from_client: FromClient::new(filter),
             backlog: Backlog::default(),
+            memory: Memory::new(session.gateway.admission_timeout),
             from_server: FromServer::new(),
             session,
             sentinel,
@@ -79,6 +84,8 @@ impl Relay {
     /// the session.
     pub(super) async fn run(mut self) -> End {
         let end = self.relay().await;
+        self.from_client.buffer = Buffer::new(0);
+        self.free_memory();
         if matches!(end, End::Server | End::ServerBroke(_)) {
             // Ignore a failure to deliver the server's last replies: the client may be gone as
             // well.
@@ -213,13 +220,10 @@ impl Relay {
             let reason = "the server has redirected one of its commands";
             return Poll::Ready(Err(End::Dismissed(reason.into())));
         }
-        if went.is_pending() && self.may_deadlock() {
-            let read = self.backlog.read(&mut self.legs.client, cx);
-            if read.map_err(End::ClientBroke)? {
-                return Poll::Ready(Ok(()));
-            }
+        match went {
+            Poll::Pending => self.poll_memory(cx),
+            went @ Poll::Ready(_) => went,
         }
-        went
     }
 
     /// Whether the relay waits for the client to read, while the client may be waiting to send.

@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::sync::{PoisonError, RwLock};
 
 use lockd_runtime::os;
-use redb::{Database, DatabaseError, ReadTransaction, ReadableDatabase, WriteTransaction};
+use redb::{Builder, Database, DatabaseError, ReadTransaction, ReadableDatabase, WriteTransaction};
+
+use crate::limits::STORE_CACHE_BYTES;
 
 #[derive(Debug)]
 pub(super) struct Reopenable {
@@ -20,7 +22,7 @@ impl Reopenable {
     /// Opens the database, creating it if necessary.
     pub(super) fn create(file: PathBuf) -> Result<Reopenable, DatabaseError> {
         let was_empty = file.metadata().is_ok_and(|found| found.len() == 0);
-        let database = RwLock::new(Some(Database::create(&file)?));
+        let database = RwLock::new(Some(builder().create(&file)?));
         // Only a warning, because a crash during the first start also leaves such a file.
         if was_empty {
             tracing::warn!(
@@ -49,7 +51,7 @@ impl Reopenable {
         // as if they were durable.
         os::drop_cached_pages(&File::open(&self.file)?)?;
         // Never create the database here: an empty one would have no marks.
-        self.replace(Some(Database::open(&self.file)?));
+        self.replace(Some(builder().open(&self.file)?));
         Ok(())
     }
 
@@ -70,4 +72,10 @@ impl Reopenable {
             .unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut *database, with)
     }
+}
+
+fn builder() -> Builder {
+    let mut builder = Builder::new();
+    builder.set_cache_size(STORE_CACHE_BYTES);
+    builder
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::{Body, Incoming};
+use http_body_util::Full;
+use hyper::body::Incoming;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, header};
 use lockd_origin::TICKET_HEADER;
 use lockd_protocol::types::Token;
@@ -18,12 +18,14 @@ use super::engine::{Action, Store, StoreError};
 use super::key;
 use super::problem::NotDone;
 use super::sweeping::Sweeping;
+use super::values::Values;
 use crate::admission::eager::EagerFence;
 use crate::admission::{accept, sweep};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::limits::{HTTP_BODY_TIMEOUT, TICKETS_WITHOUT_SQL_MAX, VALUE_BYTES_MAX};
+use crate::limits::TICKETS_WITHOUT_SQL_MAX;
 use crate::lock_service::tickets::Tickets;
+use crate::net::buffer::budget::Shortage;
 use crate::net::h1;
 use crate::net::listen::{Entrance, Peer};
 use crate::net::phase::Phases;
@@ -85,11 +87,17 @@ async fn serve_client(
     peer: Peer,
     service: Arc<Service>,
 ) {
-    h1::serve(stream, phases, |request| {
-        let service = Arc::clone(&service);
-        async move { service.answer(request, peer).await }
-    })
-    .await;
+    let values = Values::new(service.sweeping.timeout);
+    let answer = |request| service.answer(request, peer, &values);
+    tokio::select! {
+        biased;
+        () = h1::serve(stream, phases, answer) => {}
+        () = values.stalled() => {
+            let reason = format!("{}, so its connection is closed", Shortage::Stalled);
+            let (who, refusal) = (Who::new(peer, b"", b""), Refusal::Unavailable(reason));
+            service.telemetry.refused_by_fence(&who, &refusal, "");
+        }
+    }
 }
 
 impl EagerFence for Service {
@@ -115,12 +123,12 @@ fn refusal(error: StoreError) -> Refusal {
 }
 
 impl Service {
-    async fn answer(&self, request: Request<Incoming>, peer: Peer) -> Answer {
+    async fn answer(&self, request: Request<Incoming>, peer: Peer, values: &Values) -> Answer {
         let agent = request.headers().get(header::USER_AGENT);
         let who = Who::new(peer, b"", agent.map_or(b"", |agent| agent.as_bytes()));
         let path = request.uri().path().to_owned();
         let outcome = match request.uri().path().strip_prefix("/kv/").map(str::to_owned) {
-            Some(encoded) => self.key_value(&encoded, request).await,
+            Some(encoded) => self.key_value(&encoded, request, values).await,
             None if request.uri().path() == "/fences" && request.method() == Method::GET => {
                 self.fences()
             }
@@ -141,16 +149,17 @@ impl Service {
         &self,
         encoded: &str,
         request: Request<Incoming>,
+        values: &Values,
     ) -> Result<Answer, NotDone> {
         let key = key::decode(encoded)
             .map_err(|error| NotDone::Request(StatusCode::BAD_REQUEST, error.to_string()))?;
         let presented = self.presented(request.headers()).await?;
         let _span = Work::begin("request", &presented);
         match *request.method() {
-            Method::GET => self.get(&key, presented).await,
+            Method::GET => self.get(&key, presented, values).await,
             Method::PUT => {
                 self.check_cover(&key, &presented)?;
-                let value = body(request.into_body()).await?;
+                let value = values.receive(request.into_body()).await?;
                 self.write(presented, Action::Put(key, value)).await
             }
             Method::DELETE => {
@@ -196,9 +205,15 @@ impl Service {
         })
     }
 
-    async fn get(&self, key: &str, presented: TicketSet) -> Result<Answer, NotDone> {
+    async fn get(
+        &self,
+        key: &str,
+        presented: TicketSet,
+        values: &Values,
+    ) -> Result<Answer, NotDone> {
         let get = || self.store.get(presented.clone(), key);
-        match self.sweeping.confirming(&self.store, get).await? {
+        let confirmed = || self.sweeping.confirming(&self.store, get);
+        match values.fetch(confirmed).await? {
             Some(value) => {
                 let mut answer = Response::new(Full::new(value));
                 let octets = header::HeaderValue::from_static("application/octet-stream");
@@ -241,29 +256,6 @@ impl Service {
         let kind = header::HeaderValue::from_static("application/json");
         answer.headers_mut().insert(header::CONTENT_TYPE, kind);
         Ok(answer)
-    }
-}
-
-async fn body(body: Incoming) -> Result<Bytes, NotDone> {
-    let too_large = || {
-        let what = format!("the value is too long: at most {VALUE_BYTES_MAX} bytes are allowed");
-        NotDone::Request(StatusCode::PAYLOAD_TOO_LARGE, what)
-    };
-    if body.size_hint().lower() > VALUE_BYTES_MAX as u64 {
-        return Err(too_large());
-    }
-    let limited = Limited::new(body, VALUE_BYTES_MAX).collect();
-    match tokio::time::timeout(HTTP_BODY_TIMEOUT, limited).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large()),
-        Ok(Err(error)) => Err(NotDone::Request(StatusCode::BAD_REQUEST, error.to_string())),
-        Err(_) => Err(NotDone::Request(
-            StatusCode::REQUEST_TIMEOUT,
-            format!(
-                "the body did not arrive within {} s",
-                HTTP_BODY_TIMEOUT.as_secs()
-            ),
-        )),
     }
 }
 

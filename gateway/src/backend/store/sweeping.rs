@@ -25,7 +25,7 @@ pub struct Sweeping {
     pub cell: Arc<dyn Cell>,
     /// Pause between two sweeps that remove old marks; `None` disables sweeping.
     pub interval: Option<Duration>,
-    /// Timeout for the lock service to confirm that the tickets of one request are still granted.
+    /// The `admission_timeout`, which limits a request's waits for the lock service and for memory.
     pub timeout: Duration,
 }
 

@@ -171,7 +171,14 @@ impl Relay {
             self.await_mark(Mark::UnitEnd)?;
         }
         if objection == Some(Objection::SessionTickets) {
-            return self.refuse_session_tickets();
+            return self.refuse_session(Refusal::SESSION_TICKET);
+        }
+        // A refused Query opens no transaction, so later work would run without its tickets.
+        if let Some(refusal) = &self.held.shortage
+            && header.kind == QUERY
+            && (message.may_present() || objection.is_some())
+        {
+            return self.refuse_session(refusal.clone());
         }
         // The client's work must not run if a `BEGIN` or a setting of the gateway fails.
         let has_effect = |kind| !matches!(kind, Kind::Setting | Kind::ReadOnly);
@@ -179,6 +186,7 @@ impl Relay {
             return Err(Wait::Server);
         }
         let denial = match objection {
+            _ if self.held.shortage.is_some() => self.held.shortage.clone().map(Denial::Fence),
             Some(Objection::Ambiguous) => Some(UNREADABLE),
             Some(_) => Some(Denial::MISPLACED),
             None => self
@@ -214,7 +222,8 @@ impl Relay {
                 || message.may_present()
                 || objection == Some(Objection::Misplaced)
         };
-        if is_long && header.total <= HOLDER_MESSAGE_BYTES_MAX && matters() {
+        let fits = header.total <= HOLDER_MESSAGE_BYTES_MAX && self.held.shortage.is_none();
+        if is_long && fits && matters() {
             self.up.reserve(header.total);
             return self.look_at(header, self.up.rest(), header.total);
         }
@@ -347,15 +356,14 @@ impl Relay {
         }
     }
 
-    /// Ends the session at a statement that presents tickets for all of it. The server would accept
-    /// that statement and fence nothing, and after a mere error the program might continue.
-    fn refuse_session_tickets(&mut self) -> Result<(), Wait> {
+    /// Ends the session at a statement whose tickets would fence nothing, because after a mere
+    /// error the program might continue.
+    fn refuse_session(&mut self, refusal: Refusal) -> Result<(), Wait> {
         // The client would take the error for the answer to an earlier statement, which may commit.
         self.await_answers()?;
         if !self.down.is_between_messages() {
             return Err(Wait::Server);
         }
-        let refusal = Refusal::SESSION_TICKET;
         let error = messages::refusal(&refusal);
         self.dismiss(&error, refusal.to_string());
         self.events.push_back(Event::Refused(refusal));

@@ -21,7 +21,12 @@ use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
 use crate::backend::postgres::wire::authentication::Authenticated;
 use crate::backend::postgres::wire::messages;
-use crate::limits::{HOLD_CLOSE_TIMEOUT, IDLE_PIN_PAUSE, TRANSACTION_TICKETS_MAX};
+use crate::fence::refusal::Refusal;
+use crate::limits::{
+    HOLD_CLOSE_TIMEOUT, IDLE_PIN_PAUSE, RELAY_BUFFER_BYTES, TRANSACTION_TICKETS_MAX,
+};
+use crate::net::buffer::Buffer;
+use crate::net::buffer::budget::{Need, Share, Shortage};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 use crate::telemetry::Consequence;
@@ -35,10 +40,13 @@ pub(crate) struct Shell {
     relay: Relay,
     session: Session,
     hold: Hold,
+    /// The memory for a message that is read whole.
+    share: Share,
     cancel_key: Vec<u8>,
     /// Follows the cancel requests that are on their way to the server.
     cancels: Watch<Position>,
-    /// Receives cancel requests while the input is held. No request to the fence begins meanwhile.
+    /// Receives cancel requests while the input is held, or waits for memory. No request to the
+    /// fence begins meanwhile.
     held: Option<Waiting>,
     /// The tickets whose remembered passes the session has used since it was last at rest.
     recalled: Vec<String>,
@@ -69,9 +77,11 @@ impl Shell {
             &down,
         );
         relay.start_with(passes(session.passes()));
+        relay.up.ration();
         Shell {
             legs: Legs::new(client, server).tolerating_closed_window(),
             hold: Hold::default(),
+            share: Share::new(session.gateway.admission_timeout),
             relay,
             session,
             cancels: Watch::new(&authenticated.cancel_key),
@@ -95,6 +105,9 @@ impl Shell {
             self.cancels.finish();
         }
         self.legs.stop_relaying(&end);
+        // Other sessions must not wait for memory while this client reads its last messages.
+        self.relay.up = Buffer::lazy(RELAY_BUFFER_BYTES);
+        self.share.shrink_to(0);
         let is_held = self.legs.holds_input;
         // Admissions wait for a lost connection, so a client that does not read cannot keep it.
         let overdue = async {
@@ -151,9 +164,10 @@ impl Shell {
         let mut silent = Silent::default();
         loop {
             self.advance()?;
+            let wanted = self.relay.up.take_wanted();
             let has_input = !self.relay.up.all_sent();
             let is_delayed = self.awaits_cancel_request(cx) && has_input;
-            let is_held = self.holds_input(cx)? || is_delayed;
+            let is_held = self.holds_input(cx, wanted > 0)? || is_delayed;
             self.legs.holds_input = is_held;
             if has_input && !is_held {
                 self.relay.note_write();
@@ -174,6 +188,7 @@ impl Shell {
                 .poll_move(cx, up, down, allowed, &mut silent)?
                 .is_ready()
                 || self.cancels.notices_request(cx)
+                || self.settles_room(cx, wanted)?
             {
                 continue;
             }
@@ -187,6 +202,35 @@ impl Shell {
         }
     }
 
+    /// Adjusts the session's share of memory. Returns whether the message of `wanted` bytes has
+    /// just got its room, or has been refused.
+    fn settles_room(&mut self, cx: &mut Context<'_>, wanted: usize) -> Result<bool, End> {
+        let Relay { up, down, .. } = &mut self.relay;
+        if !up.exceeds_capacity() && self.share.held() > 0 {
+            self.share.shrink_to(0);
+        }
+        let need = Need {
+            bytes: wanted.max(self.share.held()),
+            awaits_client: up.is_enlarged() && up.has_room() || !down.all_sent(),
+            transferred: self.legs.transferred(),
+        };
+        match self.share.poll(cx, need) {
+            Poll::Pending => return Ok(false),
+            Poll::Ready(Ok(())) => up.enlarge(wanted),
+            Poll::Ready(Err(Shortage::NoRoom)) => {
+                self.relay.refuse_large_message(Shortage::NoRoom.refusal());
+            }
+            Poll::Ready(Err(stalled)) => {
+                let refusal = Refusal::Unavailable(format!("{stalled}, so its session is closed"));
+                self.session.client.refused(&refusal, "");
+                self.legs.holds_input = true;
+                self.relay.refuse_held_input(&refusal);
+                return Err(End::Dismissed(refusal.to_string()));
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns whether a cancel request for an answered statement could still hit the next one.
     fn awaits_cancel_request(&mut self, cx: &Context<'_>) -> bool {
         let Relay { expected, up, .. } = &self.relay;
@@ -194,13 +238,14 @@ impl Shell {
         self.cancels.delays_input(cx, expected.answered(), end)
     }
 
-    /// Returns whether the client's input must wait until its tickets are checked again.
-    fn holds_input(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
+    /// Returns whether the client's input must wait until its tickets are checked again. A
+    /// cancel request ends the session during that wait, and during a wait for memory.
+    fn holds_input(&mut self, cx: &mut Context<'_>, awaits_room: bool) -> Result<bool, End> {
         let has_input = !self.relay.up.all_sent() || self.legs.has_unflushed_input();
         let is_held = self
             .hold
             .holds_input(cx, &mut self.session, &mut self.legs, has_input);
-        if self.is_cancelled(cx, is_held == Ok(true)) {
+        if self.is_cancelled(cx, is_held == Ok(true) || awaits_room) {
             let peer = self.session.client.who().peer;
             tracing::info!(%peer, "closed a held session, because its statement was cancelled");
             self.legs.holds_input = true;

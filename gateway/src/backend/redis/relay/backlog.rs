@@ -26,6 +26,15 @@ impl Backlog {
         self.buffers.is_empty()
     }
 
+    /// Returns the memory that counts against the budget, with the buffer for the next
+    /// [`Backlog::read`] if one follows. The first buffer is free.
+    pub(super) fn footprint(&self, will_read: bool) -> usize {
+        let has_room = self.buffers.back().is_some_and(Buffer::has_room);
+        let grows = will_read && !has_room && !self.is_complete;
+        let buffers = (self.buffers.len() + usize::from(grows)).min(BUFFERS_MAX);
+        buffers.saturating_sub(1) * RELAY_BUFFER_BYTES
+    }
+
     /// Reads from the client, up to the limit. Returns whether any bytes have arrived.
     pub(super) fn read(&mut self, client: &mut Stream, cx: &mut Context<'_>) -> io::Result<bool> {
         let has_room = self.buffers.back().is_some_and(Buffer::has_room);
@@ -58,6 +67,9 @@ impl Backlog {
         first.consume(count);
         if first.filled().is_empty() {
             self.buffers.pop_front();
+        }
+        if self.buffers.is_empty() {
+            self.buffers.shrink_to(1);
         }
         count > 0
     }

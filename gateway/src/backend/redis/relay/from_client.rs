@@ -162,13 +162,17 @@ impl FromClient {
         });
     }
 
-    /// Continues after [`Unreadable::NeedsAuthentication`], with the limits of an authenticated
-    /// client.
-    pub(crate) fn lift_initial_limits(&mut self) {
+    /// Continues after an [`Unreadable`] command, with the reader's method that resolves it.
+    pub(crate) fn resume(&mut self, resolve: fn(&mut Reader)) {
         if let Some(requests) = &mut self.requests {
-            requests.reader.lift_initial_limits();
+            resolve(&mut requests.reader);
             requests.next = None;
         }
+    }
+
+    /// Returns the memory that a large command takes while it is being read.
+    pub(crate) fn footprint(&self) -> usize {
+        self.requests.as_ref().map_or(0, |it| it.reader.footprint())
     }
 
     /// Whether the buffer has more than the commands that the relay has taken.

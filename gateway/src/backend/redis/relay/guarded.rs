@@ -14,7 +14,7 @@ use crate::backend::redis::fence::data::{full, watch_key};
 use crate::backend::redis::wire::request::Request;
 use crate::backend::redis::wire::resp::{self, Value, status};
 use crate::fence::refusal::Refusal;
-use crate::limits::REQUEST_BYTES_MAX;
+use crate::limits::{RELAY_BUFFER_BYTES, REQUEST_BYTES_MAX};
 use crate::net::legs::End;
 
 /// Maximum number of attempts to admit the tickets and run the transaction for one write, if its
@@ -26,6 +26,9 @@ const POLL_PAUSE: Duration = Duration::from_millis(50);
 
 const KEYS_VANISH: &str = "the fence's keys keep changing (does the server evict them?); nothing \
                            was written, so try again";
+
+const NO_COPY: &str = "the transaction had to be repeated, but the gateway had no room for a copy \
+                       of it; nothing was written, so try again";
 
 /// The state of the gateway's `WATCH` on this connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,15 +63,31 @@ pub(super) struct Transaction {
     is_guarded: bool,
     /// The queued commands, kept to repeat them if a watch key aborts the transaction.
     commands: Vec<Request>,
+    /// The length of those commands, and the memory that they take.
     bytes: usize,
+    footprint: usize,
+    has_forgotten: bool,
 }
 
 impl Transaction {
     pub(super) fn record(&mut self, request: &Request) {
         self.bytes = self.bytes.saturating_add(request.bytes().len());
-        if self.is_armed && self.bytes <= REQUEST_BYTES_MAX {
+        if self.bytes > REQUEST_BYTES_MAX {
+            self.forget_commands();
+        } else if self.is_armed && !self.has_forgotten {
+            self.footprint += request.footprint();
             self.commands.push(request.clone());
         }
+    }
+
+    /// Returns the memory that counts against the budget. A buffer's worth is free.
+    pub(super) fn footprint(&self) -> usize {
+        self.footprint.saturating_sub(RELAY_BUFFER_BYTES)
+    }
+
+    /// Drops the copy of the commands. Only the client can then repeat the transaction.
+    pub(super) fn forget_commands(&mut self) {
+        (self.commands, self.footprint, self.has_forgotten) = (Vec::new(), 0, true);
     }
 }
 
@@ -209,9 +228,9 @@ impl Relay {
                 Err(refusal) if transaction.is_guarded => Outcome::Refused(refusal),
                 _ => Outcome::Aborted(null),
             },
-            Outcome::Aborted(_) if transaction.bytes > REQUEST_BYTES_MAX => {
+            Outcome::Aborted(_) if transaction.has_forgotten => {
                 let refusal = self.arm().await?.err();
-                let unavailable = || Refusal::Unavailable(KEYS_VANISH.into());
+                let unavailable = || Refusal::Unavailable(NO_COPY.into());
                 Outcome::Refused(refusal.unwrap_or_else(unavailable))
             }
             Outcome::Aborted(_) if transaction.is_guarded => {
@@ -276,8 +295,7 @@ impl Relay {
             database: self.connection.database.as_deref(),
             is_resp3: self.from_server.is_resp3(),
         };
-        let script = write.encode(command);
-        self.send(&script);
+        self.send(&write.encode(command));
         let outcome = match self.read_executed(form, None).await? {
             Outcome::Failed(error) => match full::other_history(&error) {
                 Some(history) => {
@@ -305,7 +323,7 @@ impl Relay {
             return Ok(Outcome::Failed(error));
         }
         for command in commands {
-            self.send(command.bytes());
+            self.from_client.buffer.share_ahead(command.bytes());
         }
         self.send_exec();
         if is_pipelined && let Value::Error(error) = self.own_reply().await? {

@@ -15,7 +15,7 @@ use super::{LAST_WORDS_WAIT, Relay, UNFIT, refused, refused_behind};
 use crate::backend::redis::fence::data::WATCH_PREFIX;
 use crate::backend::redis::fence::data::table::{Effect, blocking_timeout};
 use crate::backend::redis::wire::redirect;
-use crate::backend::redis::wire::request::{Request, Unreadable};
+use crate::backend::redis::wire::request::{Reader, Request, Unreadable};
 use crate::backend::redis::wire::resp::{self, Value, status};
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
@@ -76,14 +76,17 @@ const WITHOUT_ARGUMENTS: [&str; 5] = ["multi", "exec", "discard", "unwatch", "re
 impl Relay {
     pub(super) async fn route_all(&mut self) -> Result<Infallible, End> {
         loop {
-            if self.from_client.buffer.cleared().len() >= RELAY_BUFFER_BYTES {
+            if self.from_client.buffer.is_backlogged() {
                 self.flush().await?;
             }
+            self.count_memory();
             match self.from_client.next_request() {
                 Ok(Some(request)) => self.dispatch(request).await?,
-                Ok(None) => self.move_once().await?,
+                Ok(None) => self.await_input().await?,
+                Err(Unreadable::NeedsRoom(bytes)) => Box::pin(self.await_room(bytes)).await?,
+                Err(Unreadable::TooLong) => Box::pin(self.refuse_too_long()).await?,
                 Err(Unreadable::NeedsAuthentication) if self.may_send_commands().await? => {
-                    self.from_client.lift_initial_limits();
+                    self.from_client.resume(Reader::lift_initial_limits);
                 }
                 Err(error) => return Err(self.refuse_input(error).await),
             }
@@ -236,7 +239,7 @@ impl Relay {
         if !self.synchronize().await? {
             return Ok(());
         }
-        self.send(request.bytes());
+        self.from_client.buffer.share_ahead(request.bytes());
         let reply = self.own_reply().await?;
         if !matches!(reply, Value::Error(_)) {
             let database = request.number::<u32>(1).filter(|&number| number != 0);
@@ -347,7 +350,7 @@ impl Relay {
         if let Some(transaction) = &mut self.connection.transaction {
             transaction.record(request);
         }
-        self.send(request.bytes());
+        self.from_client.buffer.share_ahead(request.bytes());
         self.from_client.count(1);
     }
 
@@ -384,14 +387,41 @@ impl Relay {
         Ok(())
     }
 
+    /// Refuses a command, and reads its rest, because a client that is still sending would not see
+    /// the error on a closed connection.
+    async fn refuse_too_long(&mut self) -> Result<(), End> {
+        self.from_client.resume(Reader::skip);
+        self.count_memory();
+        let error = self.log_unreadable(Unreadable::TooLong);
+        self.fail(&error).await
+    }
+
     async fn refuse_input(&mut self, error: Unreadable) -> End {
+        let line = self.log_unreadable(error);
+        self.say_last(&line).await;
+        End::Dismissed(error.to_string())
+    }
+
+    /// Records the refusal of a command that the gateway cannot read, and returns the reply.
+    fn log_unreadable(&mut self, error: Unreadable) -> Vec<u8> {
+        let text = format!("ERR {error}");
+        self.client().refused_by_server(Refused {
+            code: "ERR",
+            resource: "",
+            lock: "",
+            text: &text,
+        });
+        resp::line('-', &text)
+    }
+
+    /// Answers the current command with an error, on a connection that is about to end.
+    pub(super) async fn say_last(&mut self, error: &[u8]) {
         let writing = async {
-            self.fail(&resp::line('-', &format!("ERR {error}"))).await?;
+            self.fail(error).await?;
             self.await_replies().await
         };
         // The connection ends whether or not the client reads the error.
         let _ = tokio::time::timeout(LAST_WORDS_WAIT, writing).await;
-        End::Dismissed(error.to_string())
     }
 
     /// Whether the gateway can match the server's replies to commands by counting, without calling

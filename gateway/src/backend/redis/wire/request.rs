@@ -7,40 +7,57 @@
 use std::ops::Range;
 use std::str::FromStr;
 
+use bytes::Bytes;
+
 use super::resp::{HEADER_BYTES_MAX, first_line, header, number};
 use crate::limits::{
     ANONYMOUS_REQUEST_BYTES_MAX, ANONYMOUS_REQUEST_WORDS_MAX, COMMAND_LOOK_BYTES,
-    REQUEST_BYTES_MAX, REQUEST_WORDS_MAX,
+    RELAY_BUFFER_BYTES, REQUEST_BYTES_MAX, REQUEST_WORDS_MAX,
 };
 use crate::net::buffer::Buffer;
 
-/// A client's Redis command that has been read completely.
+/// Spare room behind a long argument, so that options such as `EX 60` need no further allocation.
+const SPARE_BYTES: usize = 1024;
+
+/// A client's Redis command that has been read completely. Its clones share its bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Request {
-    bytes: Vec<u8>,
+    bytes: Bytes,
     words: Vec<Range<usize>>,
 }
 
-/// An error in a client's input, after which no further command can be read.
+/// The reason why the reader cannot continue by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unreadable {
     #[error("Protocol error: invalid length or unbalanced quotes")]
     Malformed,
+    /// Reading continues after [`Reader::skip`].
     #[error(
-        "Protocol error: the gateway takes commands of up to {} MiB and {REQUEST_WORDS_MAX} words",
+        "the gateway takes commands of up to {} MiB and {REQUEST_WORDS_MAX} words, so this one was \
+         not run; split it",
         REQUEST_BYTES_MAX >> 20
     )]
     TooLong,
     /// The command is too long for a client without a login. Reading continues after
-    /// [`Reader::lift_login_limits`].
+    /// [`Reader::lift_initial_limits`].
     #[error("Protocol error: this command is too long for a client that has not logged in")]
     NeedsAuthentication,
+    /// The command needs this many bytes of memory, which is more than a buffer has. Reading
+    /// continues after [`Reader::enlarge`] or [`Reader::skip`].
+    #[error("this command needs {0} bytes of memory")]
+    NeedsRoom(usize),
 }
 
 /// Collects a command that arrives in pieces.
 #[derive(Debug, Default)]
 pub(crate) struct Reader {
-    partial: Request,
+    partial: Partial,
+    /// The length that the current command may have, if it has been enlarged.
+    room: usize,
+    /// The length for which [`Unreadable::NeedsRoom`] has asked.
+    wanted: usize,
+    /// Whether the current command is read without being kept.
+    is_skipping: bool,
     /// The number of the current command's arguments whose header has not arrived yet.
     words_due: usize,
     /// The number of bytes of the current argument that have not arrived yet.
@@ -51,20 +68,32 @@ pub(crate) struct Reader {
     is_anonymous: bool,
 }
 
+/// The beginning of a [`Request`].
+#[derive(Debug, Default)]
+struct Partial {
+    bytes: Vec<u8>,
+    words: Vec<Range<usize>>,
+}
+
 impl Request {
     pub(crate) fn of<'a>(words: impl Iterator<Item = &'a [u8]> + Clone) -> Request {
-        let mut request = Request::with_header(words.clone().count());
+        let mut request = Partial::new(words.clone().count());
         for word in words {
             request.begin_word(word.len());
             request.bytes.extend_from_slice(word);
             request.bytes.extend_from_slice(b"\r\n");
         }
-        request
+        request.finish()
     }
 
     /// Returns the command in RESP.
-    pub(crate) fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &Bytes {
         &self.bytes
+    }
+
+    /// Returns an estimate of the memory that the command takes.
+    pub(crate) fn footprint(&self) -> usize {
+        2 * size_of::<Request>() + footprint(self.bytes.len(), self.words.len())
     }
 
     /// Returns the number of words in the command (its name and its arguments), which is at least
@@ -86,11 +115,20 @@ impl Request {
     pub(crate) fn number<T: FromStr>(&self, at: usize) -> Option<T> {
         std::str::from_utf8(self.word(at)).ok()?.parse().ok()
     }
+}
 
-    fn with_header(words: usize) -> Request {
-        let mut request = Request::default();
-        header(&mut request.bytes, b'*', words);
-        request
+impl Partial {
+    fn new(words: usize) -> Partial {
+        let mut partial = Partial::default();
+        header(&mut partial.bytes, b'*', words);
+        partial
+    }
+
+    fn finish(self) -> Request {
+        Request {
+            bytes: self.bytes.into(),
+            words: self.words,
+        }
     }
 
     fn begin_word(&mut self, length: usize) {
@@ -114,7 +152,28 @@ impl Reader {
 
     /// Whether the reader is between two commands.
     pub(crate) fn is_idle(&self) -> bool {
-        self.partial.bytes.is_empty()
+        self.words_due == 0 && !self.is_in_word
+    }
+
+    /// Returns the memory that [`Reader::enlarge`] has allocated for the current command.
+    pub(crate) fn footprint(&self) -> usize {
+        match self.room {
+            0 => 0,
+            room => footprint(room, self.partial.words.len() + self.words_due),
+        }
+    }
+
+    /// Allocates the memory for which [`Unreadable::NeedsRoom`] has asked.
+    pub(crate) fn enlarge(&mut self) {
+        let Partial { bytes, words } = &mut self.partial;
+        bytes.reserve_exact(self.wanted.saturating_sub(bytes.len()));
+        words.reserve_exact(self.words_due);
+        self.room = self.wanted;
+    }
+
+    /// Drops the current command, including the part that has not arrived.
+    pub(crate) fn skip(&mut self) {
+        (self.partial, self.room, self.is_skipping) = (Partial::default(), 0, true);
     }
 
     /// Consumes the buffer up to the end of the next command. Returns `None` if that needs more
@@ -124,7 +183,9 @@ impl Reader {
             let rest = buffer.rest();
             if self.is_in_word {
                 let piece = rest.get(..self.bytes_due).unwrap_or(rest);
-                self.partial.bytes.extend_from_slice(piece);
+                if !self.is_skipping {
+                    self.partial.bytes.extend_from_slice(piece);
+                }
                 self.bytes_due -= piece.len();
                 buffer.consume(piece.len());
                 match buffer.rest() {
@@ -132,10 +193,15 @@ impl Reader {
                     [] | [_] => return Ok(None),
                     _ => return Err(Unreadable::Malformed),
                 }
-                self.partial.bytes.extend_from_slice(b"\r\n");
                 self.is_in_word = false;
+                if self.is_skipping {
+                    self.is_skipping = self.words_due > 0;
+                    continue;
+                }
+                self.partial.bytes.extend_from_slice(b"\r\n");
                 if self.words_due == 0 {
-                    return Ok(Some(std::mem::take(&mut self.partial)));
+                    self.room = 0;
+                    return Ok(Some(std::mem::take(&mut self.partial).finish()));
                 }
             } else if self.words_due > 0 || rest.first() == Some(&b'*') {
                 let Some(line) = first_line(rest, HEADER_BYTES_MAX) else {
@@ -158,25 +224,22 @@ impl Reader {
         }
     }
 
-    /// Handles the header line of a command or of its next argument. Memory is allocated only as
-    /// the announced bytes arrive.
+    /// Handles the header line of a command or of its next argument.
     fn header(&mut self, line: &[u8]) -> Result<(), Unreadable> {
         let count = usize::try_from(number(line).ok_or(Unreadable::Malformed)?);
         match (self.words_due, count) {
             (0, Ok(0) | Err(_)) => {}
+            (0, Ok(words)) if self.is_skipping => self.words_due = words,
             (0, Ok(words)) if words > REQUEST_WORDS_MAX => return Err(Unreadable::TooLong),
             (0, Ok(words)) if self.is_anonymous && words > ANONYMOUS_REQUEST_WORDS_MAX => {
                 return Err(Unreadable::NeedsAuthentication);
             }
-            (0, Ok(words)) => (self.partial, self.words_due) = (Request::with_header(words), words),
+            (0, Ok(words)) => (self.partial, self.words_due) = (Partial::new(words), words),
             (_, Ok(length)) if line.first() == Some(&b'$') => {
-                let total = length.saturating_add(self.partial.bytes.len());
-                if total > REQUEST_BYTES_MAX {
-                    return Err(Unreadable::TooLong);
-                } else if self.is_anonymous && total > ANONYMOUS_REQUEST_BYTES_MAX {
-                    return Err(Unreadable::NeedsAuthentication);
+                if !self.is_skipping {
+                    self.check_length(length.saturating_add(self.partial.bytes.len()))?;
+                    self.partial.begin_word(length);
                 }
-                self.partial.begin_word(length);
                 self.words_due -= 1;
                 (self.bytes_due, self.is_in_word) = (length, true);
             }
@@ -184,6 +247,26 @@ impl Reader {
         }
         Ok(())
     }
+
+    /// Fails unless the current command may grow to this length.
+    fn check_length(&mut self, total: usize) -> Result<(), Unreadable> {
+        if total > REQUEST_BYTES_MAX {
+            return Err(Unreadable::TooLong);
+        } else if self.is_anonymous && total > ANONYMOUS_REQUEST_BYTES_MAX {
+            return Err(Unreadable::NeedsAuthentication);
+        } else if total <= RELAY_BUFFER_BYTES || total + HEADER_BYTES_MAX + 2 <= self.room {
+            return Ok(());
+        }
+        // Grow by half, so that a command with many arguments is copied only a few times.
+        let grown = (self.room + self.room / 2).min(REQUEST_BYTES_MAX);
+        self.wanted = total.max(grown) + SPARE_BYTES;
+        let words = self.partial.words.len() + self.words_due;
+        Err(Unreadable::NeedsRoom(footprint(self.wanted, words)))
+    }
+}
+
+fn footprint(bytes: usize, words: usize) -> usize {
+    bytes + words * size_of::<Range<usize>>()
 }
 
 fn more(may_continue: bool) -> Result<Option<Request>, Unreadable> {
@@ -247,7 +330,7 @@ mod tests {
                       *2\r\n$4\r\nit's\r\n$0\r\n\r\n'it\\'s' ''\n";
         let get = Request::of([&b"GET"[..], b"a\r\nb"].into_iter());
         let other = Request::of([&b"it's"[..], b""].into_iter());
-        assert_eq!(get.bytes(), b"*2\r\n$3\r\nGET\r\n$4\r\na\r\nb\r\n");
+        assert_eq!(&get.bytes()[..], b"*2\r\n$3\r\nGET\r\n$4\r\na\r\nb\r\n");
         for step in [1, 2, 5, input.len()] {
             let expected = vec![get.clone(), get.clone(), other.clone(), other.clone()];
             assert_eq!(requests(input, step), (expected, None), "{step}");

@@ -120,3 +120,16 @@ async fn a_long_command_needs_a_login_before_it_is_read() {
     check(&mut bed.root().await, open, "+OK").await;
     check(&mut Client::connect(gateway.address).await, &long, "+OK").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_above_the_limit_gets_its_error_and_fails_its_transaction() {
+    let bed = RedisBed::in_data(&[]).await;
+    let gateway = bed.gateway().await;
+    let mut client = bed.app(gateway.address).await;
+    check(&mut client, "MULTI; SET free:1 a", "+OK +QUEUED").await;
+    // The value consists of commands, none of which may run.
+    let value = "SET free:2 b\r\n".repeat(2_500_000);
+    let said = client.ask(&["SET", "free:1", &value, "EX", "60"]).await;
+    assert!(said.contains("32 MiB"), "{said}");
+    check(&mut client, "EXEC; EXISTS free:1 free:2", "-EXECABORT :0").await;
+}

@@ -1,0 +1,153 @@
+//! Keeps a connection's memory within the process's budget: the command that is being read or sent,
+//! the copy of a transaction, and the backlog.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use super::backlog::Backlog;
+use super::guarded::Transaction;
+use super::{Relay, refused};
+use crate::backend::redis::wire::request::Reader;
+use crate::fence::refusal::Refusal;
+use crate::net::buffer::budget::{Need, Share, Shortage};
+use crate::net::legs::End;
+
+/// A connection's share of the budget, and its use.
+pub(super) struct Memory {
+    share: Share,
+    /// The bytes that commands need. The backlog's are counted separately.
+    commands: usize,
+    /// The event that the main loop waits for between two commands, if any.
+    awaited: Option<Event>,
+    /// The reason why that wait has failed.
+    shortage: Option<Shortage>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Event {
+    Input,
+    Room,
+}
+
+impl Memory {
+    pub(super) fn new(timeout: Duration) -> Memory {
+        Memory {
+            share: Share::new(timeout),
+            commands: 0,
+            awaited: None,
+            shortage: None,
+        }
+    }
+}
+
+impl Relay {
+    /// Gives back the memory of the commands that have been sent. A transaction loses its copy
+    /// rather than wait for memory, because the copy is rarely needed.
+    pub(super) fn count_memory(&mut self) {
+        let others = self.from_client.footprint() + self.backlog.footprint(false);
+        if let Some(transaction) = &mut self.connection.transaction
+            && !self
+                .memory
+                .share
+                .try_grow_to(others + transaction.footprint())
+        {
+            transaction.forget_commands();
+        }
+        self.memory.commands = self.from_client.footprint() + self.transaction_footprint();
+        self.memory.share.shrink_to(self.needed_memory(false));
+    }
+
+    /// Relays until more of the client's input may have arrived.
+    pub(super) async fn await_input(&mut self) -> Result<(), End> {
+        let Err(shortage) = self.move_towards(Event::Input).await? else {
+            return Ok(());
+        };
+        let (refusal, end) = (shortage.refusal(), End::Dismissed(shortage.to_string()));
+        self.refused(&refusal);
+        // Other sessions are waiting, and must not wait for the client to read its error.
+        self.free_memory();
+        Box::pin(self.say_last(&refused(&refusal))).await;
+        Err(end)
+    }
+
+    /// Lets the command that is being read grow to `bytes`, or refuses it.
+    pub(super) async fn await_room(&mut self, bytes: usize) -> Result<(), End> {
+        self.memory.commands = bytes + self.transaction_footprint();
+        while self.memory.share.held() < self.needed_memory(false) {
+            if let Err(shortage) = self.move_towards(Event::Room).await? {
+                self.from_client.resume(Reader::skip);
+                self.count_memory();
+                return self.refuse(&shortage.refusal()).await;
+            }
+        }
+        self.from_client.resume(Reader::enlarge);
+        Ok(())
+    }
+
+    /// Adjusts the share while no bytes move, and reads ahead if the client might otherwise wait
+    /// for ever. Returns `Ready` if the relay can continue.
+    pub(super) fn poll_memory(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
+        let reads_ahead = self.may_deadlock();
+        let is_unread = !self.from_server.buffer.all_sent();
+        // Between two commands, a client may be waiting for the server.
+        let is_its_turn = || {
+            self.from_client.footprint() > 0
+                || self.from_server.has_answered(self.from_client.commands())
+        };
+        let need = Need {
+            bytes: self.needed_memory(reads_ahead),
+            awaits_client: is_unread || self.memory.awaited == Some(Event::Input) && is_its_turn(),
+            transferred: self.legs.transferred(),
+        };
+        match self.memory.share.poll(cx, need) {
+            Poll::Ready(Ok(())) => Poll::Ready(Ok(())),
+            Poll::Ready(Err(shortage)) if self.memory.awaited.is_some() && !is_unread => {
+                self.memory.shortage = Some(shortage);
+                Poll::Ready(Ok(()))
+            }
+            Poll::Ready(Err(shortage)) => Poll::Ready(Err(self.end_for(shortage))),
+            Poll::Pending if reads_ahead && need.bytes <= self.memory.share.held() => {
+                let read = self.backlog.read(&mut self.legs.client, cx);
+                match read.map_err(End::ClientBroke)? {
+                    true => Poll::Ready(Ok(())),
+                    false => Poll::Pending,
+                }
+            }
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    /// Drops the input that the relay has not handled, when the connection ends.
+    pub(super) fn free_memory(&mut self) {
+        self.from_client.resume(Reader::skip);
+        (self.backlog, self.connection.transaction) = (Backlog::default(), None);
+        self.memory.commands = 0;
+        self.memory.share.shrink_to(0);
+    }
+
+    async fn move_towards(&mut self, event: Event) -> Result<Result<(), Shortage>, End> {
+        self.memory.awaited = Some(event);
+        let moved = self.move_once().await;
+        self.memory.awaited = None;
+        moved.map(|()| self.memory.shortage.take().map_or(Ok(()), Err))
+    }
+
+    /// Logs the end of a connection whose client gets no error, because it has unread replies.
+    fn end_for(&mut self, shortage: Shortage) -> End {
+        let reason = format!(
+            "{shortage}, and the client does not read its replies; its connection is closed, and \
+             its unanswered commands may have run"
+        );
+        self.refused(&Refusal::Unavailable(reason.clone()));
+        End::Dismissed(reason)
+    }
+
+    fn needed_memory(&self, reads_ahead: bool) -> usize {
+        self.memory.commands + self.backlog.footprint(reads_ahead)
+    }
+
+    fn transaction_footprint(&self) -> usize {
+        let transaction = self.connection.transaction.as_ref();
+        transaction.map_or(0, Transaction::footprint)
+    }
+}

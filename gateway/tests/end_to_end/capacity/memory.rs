@@ -1,0 +1,223 @@
+//! The budget for large messages. Each test has a gateway process, because the budget belongs to
+//! the process.
+
+use std::path::Path;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::common::raw::{Raw, msg, query};
+use crate::common::redis::{RedisBed, assert_code, command};
+use crate::common::{
+    Bed, GatewayProcess, SHORT_TIMEOUT, http, in_time, present, start_gateway, ticket, until,
+    write_client_config,
+};
+use crate::slow_checks::Grant;
+
+const MIB: usize = 1 << 20;
+
+/// The size of the budget.
+const BUDGET_MIB: usize = 96;
+
+/// Starts a gateway that waits for memory only briefly.
+fn start(dir: &Path, text: &str) -> GatewayProcess {
+    let (file, seconds) = (dir.join("gateway.toml"), SHORT_TIMEOUT.as_secs());
+    std::fs::write(&file, format!("admission_timeout = '{seconds}s'\n{text}")).unwrap();
+    start_gateway(&file)
+}
+
+/// Builds a Query of the largest size that is read whole. Its text is empty, and so cheap to scan.
+fn largest_query() -> Vec<u8> {
+    msg(b'Q', &vec![0; 16 * MIB - 5])
+}
+
+/// Sends these bytes on as many sessions as [`largest_query`] has room for, with the one that may
+/// exceed the budget. The sockets' buffers cannot take them, so each session then has its memory.
+async fn occupy(bed: &Bed, gateway: &GatewayProcess, bytes: &[u8]) -> Vec<Raw> {
+    let mut sessions = Vec::new();
+    for _ in 0..=BUDGET_MIB / 16 {
+        let mut session = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+        in_time(session.send(bytes)).await;
+        sessions.push(session);
+    }
+    sessions
+}
+
+fn long(sql: &str) -> String {
+    format!("{sql} /*{}*/", " ".repeat(100_000))
+}
+
+#[tokio::test]
+async fn a_postgres_statement_without_room_is_refused_and_not_run() {
+    let bed = Bed::new().await;
+    let (gateway, admin) = (start(bed.dir.path(), &bed.config_text()), bed.admin().await);
+    let lock = "select pg_advisory_lock(1)";
+    admin.batch_execute(lock).await.unwrap();
+    let blocked = occupy(&bed, &gateway, &[query(lock), largest_query()].concat()).await;
+
+    let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+    let mut pooled = bed.raw(gateway.address).await;
+    let write = |value| format!("update orders set v = '{value}' where id = 1");
+    let messages = [write("small"), long(&write("large")), "select 1".into()].map(|it| query(&it));
+    let opening = long(&format!("begin; {}", present(&[("stock/1", 5)])));
+    let (messages, opening) = (messages.concat(), query(&opening));
+    let (said, ended) = tokio::join!(holder.outcome(&messages, 3), pooled.outcome(&opening, 1));
+    assert_eq!([&said[0], &said[2]], ["done UPDATE 1", "done SELECT 1"]);
+    for word in ["FN004", "96 MiB", "was not run"] {
+        assert!(said[1].contains(word), "{said:?}");
+    }
+    assert_eq!(bed.value("orders").await, "small");
+    // The client's next statements would run outside its transaction, and without its ticket.
+    assert_eq!(ended.last().unwrap(), "closed");
+
+    // The first answer shows that the gateway has seen the long message behind it.
+    let mut cancelled = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+    let messages = [query("select 1"), query(&long(&write("cancelled")))];
+    cancelled.outcome(&messages.concat(), 1).await;
+    let mut canceller = TcpStream::connect(gateway.address).await.unwrap();
+    let request = cancelled.cancel_request();
+    canceller.write_all(&request).await.unwrap();
+    let said = cancelled.until(1).await;
+    assert!(said[0].contains("57014"), "{said:?}");
+
+    drop((admin, blocked));
+    let is_served = async || holder.attempt(&long(&write("large"))).await == "ok";
+    until(is_served).await;
+}
+
+#[tokio::test]
+async fn a_stalled_postgres_sender_makes_room_for_a_waiting_one() {
+    let bed = Bed::new().await;
+    let gateway = start(bed.dir.path(), &bed.config_text());
+    let mut stalled = occupy(&bed, &gateway, &largest_query()[..16 * MIB - 1]).await;
+    let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+    assert_eq!(holder.attempt(&long("select 1")).await, "ok");
+    let mut said = Vec::new();
+    for session in &mut stalled {
+        session.try_send(b"\0").await;
+        said.extend(session.until(1).await);
+    }
+    let is_reason = |it: &String| it.contains("FN004") && it.contains("has stalled");
+    assert!(said.iter().any(is_reason), "{said:?}");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn parallel_redis_commands_of_unannounced_length_all_run_in_bounded_memory() {
+    let bed = RedisBed::in_data(&[]).await;
+    let gateway = start_gateway(&bed.config_file());
+    let peak_mib = || {
+        let file = format!("/proc/{}/status", gateway.pid().as_raw_nonzero());
+        let status = std::fs::read_to_string(file).unwrap();
+        let mut words = status.split_once("VmHWM:").unwrap().1.split_whitespace();
+        words.next().unwrap().parse::<usize>().unwrap() / 1024
+    };
+    let (before, key) = (peak_mib(), "k".repeat(MIB / 4));
+    let exists = command(&[&["EXISTS"][..], &[key.as_str(); 16]].concat());
+    let exists = std::sync::Arc::new(exists);
+    let mut asking = tokio::task::JoinSet::new();
+    let mut clients = Vec::new();
+    for _ in 0..80 {
+        clients.push((bed.app(gateway.address).await, exists.clone()));
+    }
+    for (mut client, exists) in clients {
+        asking.spawn(async move {
+            for piece in exists.chunks(MIB / 8) {
+                client.send(piece).await;
+                tokio::task::yield_now().await;
+            }
+            client.reply().await
+        });
+    }
+    assert_eq!(asking.join_all().await, [":0"; 80]);
+    let used = peak_mib() - before;
+    assert!(used < 2 * BUDGET_MIB, "{used} MiB");
+}
+
+#[tokio::test]
+async fn a_stalled_redis_sender_makes_room_for_a_waiting_one() {
+    let bed = RedisBed::in_data(&[]).await;
+    let gateway = start(bed.dir.path(), &bed.config_text());
+    let set = command(&["SET", "free:1", &"v".repeat(31 * MIB)]);
+    let mut stalled = Vec::new();
+    for _ in 0..=BUDGET_MIB / 31 {
+        let mut client = bed.app(gateway.address).await;
+        in_time(client.send(&set[..set.len() - 2])).await;
+        stalled.push(client);
+    }
+    let (mut waiter, value) = (bed.app(gateway.address).await, "v".repeat(4 * MIB));
+    assert_eq!(waiter.ask(&["SET", "free:2", &value]).await, "+OK");
+    assert!(waiter.ask(&["GET", "free:2"]).await[1..] == value);
+    let mut said = Vec::new();
+    for client in &mut stalled {
+        client.send(b"\r\n").await;
+        said.push(client.reply().await);
+    }
+    let reason = said.iter().find(|it| it.contains("has stalled"));
+    assert_code(reason.unwrap_or_else(|| panic!("{said:?}")), "FN004");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_redis_command_without_room_is_refused_and_fails_its_transaction() {
+    let (bed, grant) = (RedisBed::in_data(&[]).await, Grant::of("orders/1").await);
+    let gateway = start(bed.dir.path(), &grant.with_cell(&bed.config_text()));
+    let holder = async || {
+        let mut client = bed.app(gateway.address).await;
+        assert_eq!(client.ask(&["FENCE", "TICKET", &grant.ticket]).await, "+OK");
+        client
+    };
+    // The gateway keeps a guarded write until the earlier commands have been answered.
+    let set = command(&["SET", "orders:1", &"v".repeat(31 * MIB)]);
+    let mut blocked = Vec::new();
+    for _ in 0..=BUDGET_MIB / 31 {
+        let mut client = holder().await;
+        client.send(&command(&["BLPOP", "free:none", "0"])).await;
+        in_time(client.send(&set)).await;
+        blocked.push(client);
+    }
+    let mut holder = holder().await;
+    assert_eq!(holder.ask(&["MULTI"]).await, "+OK");
+    assert_eq!(holder.ask(&["SET", "orders:2", "a"]).await, "+QUEUED");
+    let said = holder.ask(&["SET", "orders:3", &"v".repeat(4 * MIB)]).await;
+    assert_code(&said, "FN004");
+    assert!(said.contains("96 MiB"), "{said}");
+    assert!(holder.ask(&["EXEC"]).await.starts_with("-EXECABORT"));
+    assert_eq!(holder.ask(&["EXISTS", "orders:2", "orders:3"]).await, ":0");
+
+    drop(blocked);
+    let value = "v".repeat(4 * MIB);
+    assert_eq!(holder.ask(&["SET", "orders:3", &value]).await, "+OK");
+    assert!(holder.ask(&["GET", "orders:3"]).await[1..] == value);
+}
+
+#[tokio::test]
+async fn a_stalled_upload_to_the_store_makes_room_for_a_waiting_one() {
+    let dir = tempfile::tempdir().unwrap();
+    write_client_config(&dir.path().join("client.toml"));
+    let text = "listen = '127.0.0.1:0'\n[store]\ndata = 'data'\n[[guard]]\nkey = 'k'\n\
+                lock = 'job'\n[cell]\nclient_config = 'client.toml'\n";
+    let (gateway, ticket) = (start(dir.path(), text), ticket("job", 5));
+    let head = format!(
+        "PUT /kv/k HTTP/1.1\r\nHost: s\r\nFencing-Token: {ticket}\r\nContent-Length: {MIB}\r\n\
+         Expect: 100-continue\r\n\r\n"
+    );
+    let mut stalled = Vec::new();
+    for _ in 0..=BUDGET_MIB {
+        let mut stream = TcpStream::connect(gateway.address).await.unwrap();
+        stream.write_all(head.as_bytes()).await.unwrap();
+        // The gateway asks for the body once it has the memory.
+        in_time(stream.read_u8()).await.unwrap();
+        stalled.push(stream);
+    }
+    let value = "v".repeat(MIB);
+    let put = http::try_call(gateway.address, "PUT", "/kv/k", Some(&ticket), &value);
+    assert_eq!(put.await.unwrap().status, 204);
+    let get = http::try_call(gateway.address, "GET", "/kv/k", None, "");
+    assert!(get.await.unwrap().body == value);
+    let mut said = String::new();
+    for stream in &mut stalled {
+        stream.shutdown().await.ok();
+        in_time(stream.read_to_string(&mut said)).await.ok();
+    }
+    assert!(said.contains("has stalled"), "{said}");
+}
