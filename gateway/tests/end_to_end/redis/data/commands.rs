@@ -99,7 +99,7 @@ async fn malformed_input_disconnects_after_earlier_replies() {
     let gateway = bed.gateway().await;
     for (input, words) in [
         ("*1\r\n$x\r\nSET orders:1 a\r\n", "invalid length"),
-        ("*3\r\n$3\r\nSET\r\n$99999999\r\n", "up to 32 MiB"),
+        ("SET orders:1 \"a\r\n", "unbalanced quotes"),
     ] {
         let mut app = bed.app(gateway.address).await;
         app.send(format!("PING\r\n{input}").as_bytes()).await;
