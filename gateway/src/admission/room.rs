@@ -21,7 +21,7 @@ impl<W: FencedLogin> Session<W> {
         }
         let shut_out = self.shut_out_earlier_holders(name, tickets).await;
         shut_out
-            .inspect_err(|refusal| self.client.refused(refusal, ""))
+            .inspect_err(|refusal| self.client.refused_login(refusal, &name.claims))
             .is_ok()
     }
 

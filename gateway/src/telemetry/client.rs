@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use lockd_protocol::login::Claim;
+
 use super::{Consequence, Overtaken, Refused, Telemetry, Who, Work, spans};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
@@ -68,6 +70,24 @@ impl Client {
     pub(crate) fn refused(&self, refusal: &Refusal, resource: &str) {
         self.telemetry
             .refused_by_fence(&self.who, refusal, resource);
+    }
+
+    /// Records that the gateway refused a login whose user name has these locks.
+    pub(crate) fn refused_login(&self, refusal: &Refusal, claims: &[Claim]) {
+        if matches!(
+            refusal,
+            Refusal::Stale { .. } | Refusal::UnreachedToken { .. }
+        ) {
+            return self.refused(refusal, "");
+        }
+        let locks: Vec<_> = claims.iter().map(|claim| claim.lock.as_str()).collect();
+        let refused = Refused {
+            code: refusal.code(),
+            resource: "",
+            lock: &locks.join(", "),
+            text: &refusal.to_string(),
+        };
+        self.telemetry.refused(&self.who, refused);
     }
 
     /// Records that the gateway has ended the client's work, if the reason is a stale ticket.

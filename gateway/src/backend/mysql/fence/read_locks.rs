@@ -9,11 +9,13 @@
 //! needs no privilege and no write. It also keeps a list, because a full server refuses the
 //! marker's connection.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockd_protocol::login::Claim;
 use lockd_protocol::types::{LockName, Token};
-use tokio::time::sleep;
+use mysql_async::Params;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 use super::admin::Admin;
 use crate::backend::mysql::wire::connection::{
@@ -29,16 +31,21 @@ use crate::net::upstream::CallError;
 
 // MySQL allows 64 characters in a name. Gateways of different releases must derive the same one.
 const MARK: &str = "select get_lock(concat('lockd:', sha2(?, 224)), 0)";
+const UNMARK: &str = "select release_all_locks()";
 const IS_MARKED: &str = "select is_used_lock(concat('lockd:', sha2(?, 224))) is not null";
 
 /// The logins that hold a global read lock.
 pub(crate) struct ReadLocks {
     config: Arc<MysqlConfig>,
-    /// The tickets of those logins that this gateway serves.
-    holders: Mutex<Vec<Weak<TicketSet>>>,
+    /// The entries of this gateway's logins.
+    holders: Mutex<Vec<watch::Receiver<Option<TicketSet>>>>,
     /// Lets one login at a time ask for markers, so that many waiting ones take one connection.
     turn: tokio::sync::Mutex<()>,
 }
+
+/// The entry of a login that has taken a read lock. It has the login's tickets while such a lock
+/// is held, and lasts until the session ends, so that all its locks share one task and connection.
+pub(super) struct Holder(watch::Sender<Option<TicketSet>>);
 
 impl ReadLocks {
     pub(crate) fn new(config: &MysqlConfig) -> ReadLocks {
@@ -49,22 +56,14 @@ impl ReadLocks {
         }
     }
 
-    /// Lists and marks a login's tickets until the returned value is dropped.
-    pub(super) fn add(&self, login: &TicketSet) -> Arc<TicketSet> {
-        let (entry, mut holders) = (Arc::new(login.clone()), self.holders());
-        holders.retain(|it| it.strong_count() > 0);
-        holders.push(Arc::downgrade(&entry));
-        let (config, login) = (Arc::clone(&self.config), Arc::downgrade(&entry));
-        tasks::spawn(async move {
-            if let Err(error) = mark(&config, &login).await {
-                tracing::warn!(
-                    %error,
-                    "cannot tell other gateways that a login holds the server's read lock; a \
-                     further login of its job may wait for that lock there"
-                );
-            }
-        });
-        entry
+    /// Adds an entry for a login, which holds no lock yet.
+    pub(super) fn add(&self) -> Holder {
+        let (sender, entry) = watch::channel(None);
+        let mut holders = self.holders();
+        holders.retain(|it| it.has_changed().is_ok());
+        holders.push(entry.clone());
+        tasks::spawn(keep_marking(Arc::clone(&self.config), entry));
+        Holder(sender)
     }
 
     /// Returns the refusal for a waiting login once a holder has one of its tokens.
@@ -108,32 +107,76 @@ impl ReadLocks {
     }
 
     fn is_listed(&self, claim: &Claim) -> bool {
-        let has_claim = |login: Arc<TicketSet>| {
+        let has_claim = |login: &TicketSet| {
             let mut tickets = login.tickets().iter();
             tickets.any(|it| it.token == claim.token && it.lock == claim.lock)
         };
         let holders = self.holders();
-        holders.iter().filter_map(Weak::upgrade).any(has_claim)
+        holders
+            .iter()
+            .any(|it| it.borrow().as_ref().is_some_and(has_claim))
     }
 
-    fn holders(&self) -> MutexGuard<'_, Vec<Weak<TicketSet>>> {
+    fn holders(&self) -> MutexGuard<'_, Vec<watch::Receiver<Option<TicketSet>>>> {
         self.holders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Holds the markers of a login until its entry is dropped. Takes them repeatedly, because another
-/// login of the same grant may have them first, and may end first.
-async fn mark(config: &MysqlConfig, login: &Weak<TicketSet>) -> Result<(), CallError> {
+impl Holder {
+    /// Records the login's tickets if it holds a read lock, and `None` otherwise.
+    pub(super) fn set(&self, login: Option<&TicketSet>) {
+        if self.0.borrow().as_ref() != login {
+            self.0.send_replace(login.cloned());
+        }
+    }
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        self.set(None);
+    }
+}
+
+/// Marks a login's grants whenever it holds a read lock, until its session ends.
+async fn keep_marking(config: Arc<MysqlConfig>, mut entry: watch::Receiver<Option<TicketSet>>) {
+    while entry.wait_for(Option::is_some).await.is_ok() {
+        if let Err(error) = mark(&config, &mut entry).await {
+            tracing::warn!(
+                %error,
+                "cannot tell other gateways that a login holds the server's read lock; a further \
+                 login of its job may wait for that lock there"
+            );
+            if entry.wait_for(Option::is_none).await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Takes and releases a login's markers over one connection, until the login has held no read lock
+/// for a while. Takes them repeatedly, because another login of the same grant may have them first,
+/// and may end first.
+async fn mark(
+    config: &MysqlConfig,
+    entry: &mut watch::Receiver<Option<TicketSet>>,
+) -> Result<(), CallError> {
     let mut conn = connect(driver_config(config)).await?;
-    while let Some(tickets) = login.upgrade().map(|it| it.tickets().to_vec()) {
-        for ticket in tickets {
+    loop {
+        let login = entry.borrow_and_update().clone();
+        for ticket in login.as_ref().map_or(&[][..], TicketSet::tickets) {
             let marked = ask(&mut conn, MARK, (grant(&ticket.lock, ticket.token),).into()).await;
             marked.map_err(|error| server_error(&error))?;
         }
-        sleep(MYSQL_MARKER_PAUSE).await;
+        if login.is_none() {
+            let unmarked = ask(&mut conn, UNMARK, Params::Empty).await;
+            unmarked.map_err(|error| server_error(&error))?;
+        }
+        let changed = timeout(MYSQL_MARKER_PAUSE, entry.changed()).await;
+        if login.is_none() && !matches!(changed, Ok(Ok(()))) {
+            disconnect(conn).await;
+            return Ok(());
+        }
     }
-    disconnect(conn).await;
-    Ok(())
 }
 
 /// Whether any gateway has marked this grant. Returns `false` after an error.

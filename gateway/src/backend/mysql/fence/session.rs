@@ -11,6 +11,7 @@ use tokio::time::Sleep;
 
 use super::admin::abandoned::Origin;
 use super::admin::{Applicant, Identity, Purpose, Thread, Watch};
+use super::read_locks::Holder;
 use crate::admission::login::{FencedLogin, UserName};
 use crate::admission::{lingering, session};
 use crate::backend::mysql::wire::messages::{self, Unwelcome};
@@ -54,8 +55,8 @@ pub(crate) struct Writer {
     binding: Option<Binding>,
     /// The result of a release that is still being retried. Dropping it ends the retries.
     releasing: Option<oneshot::Receiver<()>>,
-    /// The login's entry in [`ReadLocks`](super::read_locks::ReadLocks), while it has that lock.
-    read_lock: Option<Arc<TicketSet>>,
+    /// The login's entry in the list of read locks, from its first such lock on.
+    read_lock: Option<Holder>,
 }
 
 /// A binding registration whose admission has succeeded.
@@ -256,9 +257,11 @@ impl Session {
 
     /// Records whether this session's connection holds a global read lock.
     pub(crate) fn note_read_lock(&mut self, is_held: bool) {
-        if is_held != self.writer.read_lock.is_some() {
-            let read_locks = &self.gateway.server.read_locks;
-            self.writer.read_lock = is_held.then(|| read_locks.add(&self.login));
+        if is_held && self.writer.read_lock.is_none() {
+            self.writer.read_lock = Some(self.gateway.server.read_locks.add());
+        }
+        if let Some(holder) = &self.writer.read_lock {
+            holder.set(is_held.then_some(&self.login));
         }
     }
 
@@ -404,7 +407,7 @@ impl Session {
             why = behind_itself => Err(Unwelcome::Login(why)),
         };
         if let Err(Unwelcome::Refusal(refusal) | Unwelcome::Login(refusal)) = &welcome {
-            self.client.refused(refusal, "");
+            self.client.refused_login(refusal, &name.claims);
         }
         welcome
     }

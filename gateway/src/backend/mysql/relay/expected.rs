@@ -62,6 +62,11 @@ impl Expected {
         self.entries.is_empty()
     }
 
+    /// Whether a command of the client is in flight.
+    pub(super) fn has_clients(&self) -> bool {
+        self.entries.iter().any(Entry::is_clients)
+    }
+
     pub(super) fn completed(&self) -> u64 {
         self.completed
     }

@@ -117,7 +117,7 @@ impl Relay {
                 {
                     *proof = Proof::begin(rest);
                 }
-                if self.registration().has_login() {
+                if matches!(step, Step::Forward(..)) && self.registration().has_login() {
                     self.read_lock.sent(command);
                 }
             }

@@ -174,7 +174,9 @@ impl Relay {
             }
         };
         self.tenants.answered(outcome.is_ok());
-        self.read_lock.answered(outcome.is_ok());
+        if !self.expected.has_clients() {
+            self.read_lock.answered(outcome.is_ok());
+        }
         let succeeded = |status, held| Input::Succeeded {
             forecast,
             results,

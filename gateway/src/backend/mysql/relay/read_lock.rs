@@ -1,13 +1,18 @@
 //! Tells whether a login's connection holds a global read lock, which the server does not report.
+//! In doubt it holds none.
 
-use crate::backend::mysql::wire::command::{Command, PREPARE};
-use crate::backend::mysql::wire::statement::{ReadLock, read_lock_after};
+use crate::backend::mysql::wire::command::{Command, EXECUTE, PREPARE};
+use crate::backend::mysql::wire::statement::ReadLock;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReadLockState {
     held: Option<ReadLock>,
-    /// The lock if the command in flight succeeds.
-    next: Option<ReadLock>,
+    /// The lock that the latest command takes if it succeeds.
+    requested: Option<ReadLock>,
+    /// The lock that the statement takes which the latest command has prepared.
+    prepared: Option<ReadLock>,
+    /// Whether any statement that the connection has prepared may release a lock.
+    has_prepared_release: bool,
 }
 
 impl ReadLockState {
@@ -15,17 +20,33 @@ impl ReadLockState {
         self.held.is_some()
     }
 
-    /// Notes a forwarded command. A preparation counts as its execution, which follows at once in
-    /// drivers that prepare every statement.
+    /// Notes a forwarded command that the server will answer. A release counts at once, because a
+    /// text can fail after it.
     pub(super) fn sent(&mut self, command: Command<'_>) {
-        let text = command.payload().strip_prefix(&[PREPARE]);
-        let text = text.or_else(|| command.query_text());
-        self.next = read_lock_after(text.unwrap_or_default(), self.held);
+        let prepared = self.prepared.take();
+        self.requested = None;
+        match command.payload().split_first() {
+            Some((&PREPARE, text)) => {
+                let locks = [ReadLock::Flush, ReadLock::BackupStage];
+                self.has_prepared_release |= locks.iter().any(|it| it.may_be_released_by(text));
+                self.prepared = ReadLock::taken_by(text);
+            }
+            // Drivers that prepare every statement execute it with their next command.
+            Some((&EXECUTE, _)) => {
+                self.held.take_if(|_| self.has_prepared_release);
+                self.requested = prepared;
+            }
+            _ => {
+                let text = command.query_text().unwrap_or_default();
+                self.held.take_if(|lock| lock.may_be_released_by(text));
+                self.requested = ReadLock::taken_by(text);
+            }
+        }
     }
 
+    /// Notes the outcome of the latest command.
     pub(super) fn answered(&mut self, has_succeeded: bool) {
-        if has_succeeded {
-            self.held = self.next;
-        }
+        let taken = self.requested.take().filter(|_| has_succeeded);
+        self.held = taken.or(self.held);
     }
 }

@@ -1,10 +1,12 @@
 //! Classifies a statement's text: it presents a ticket, is refused, or (nearly always) passes
-//! through. `effects` reads what it does to the transaction.
+//! through. `effects` reads what it does to the transaction, and `read_lock` to the global read lock.
 
 pub(crate) use self::effects::{Effect, Isolation, effects};
+pub(crate) use self::read_lock::ReadLock;
 use self::scanner::{QUOTES, Scanner, has_code_in_comment, is_one_of};
 
 mod effects;
+mod read_lock;
 pub(crate) mod scanner;
 #[cfg(test)]
 mod tests;
@@ -23,16 +25,6 @@ pub(crate) enum Verdict<'a> {
     /// The query presents a ticket in an unsupported form.
     Misplaced,
     Xa,
-}
-
-/// A lock that blocks all commits of the server. MySQL's `LOCK INSTANCE FOR BACKUP` and MariaDB's
-/// earlier backup stages do not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadLock {
-    /// `FLUSH TABLES WITH READ LOCK`, until `UNLOCK TABLES`.
-    Flush,
-    /// `BACKUP STAGE BLOCK_COMMIT`, until `BACKUP STAGE END`.
-    BackupStage,
 }
 
 /// The connection attribute with start-up tickets. A user variable of this name carries none.
@@ -283,28 +275,6 @@ pub(crate) fn used_schemas(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     statements(Scanner::new(text)).filter_map(|mut rest| {
         let first = rest.word();
         is_one_of(first, &["use"]).then(|| rest.name())
-    })
-}
-
-/// Returns a session's read lock after a text has succeeded, given the one that it `held` before.
-pub(crate) fn read_lock_after(text: &[u8], held: Option<ReadLock>) -> Option<ReadLock> {
-    const TABLES: [&str; 2] = ["table", "tables"];
-    statements(Scanner::new(text)).fold(held, |held, mut rest| {
-        let first = rest.word();
-        if is_one_of(first, &["flush"]) {
-            let mut object = rest.word();
-            if is_one_of(object, &["local", "no_write_to_binlog"]) {
-                object = rest.word();
-            }
-            let is_global = is_one_of(object, &TABLES) && is_one_of(rest.word(), &["with"]);
-            is_global.then_some(ReadLock::Flush).or(held)
-        } else if is_one_of(first, &["unlock"]) && is_one_of(rest.word(), &TABLES) {
-            held.filter(|it| *it != ReadLock::Flush)
-        } else if is_one_of(first, &["backup"]) && is_one_of(rest.word(), &["stage"]) {
-            is_one_of(rest.word(), &["block_commit"]).then_some(ReadLock::BackupStage)
-        } else {
-            held
-        }
     })
 }
 

@@ -6,8 +6,8 @@ use mysql_async::{Conn, Error};
 
 use super::fenced_logins::{USER, gateway, granting_all, name};
 use super::{WRITE, writes};
-use crate::common::Running;
-use crate::common::mysql::{MysqlBed, is_mysql, refused, run, run_all, try_connect};
+use crate::common::mysql::{MysqlBed, is_mysql, number, refused, run, run_all, try_connect};
+use crate::common::{Running, until};
 
 const LOCK: &str = "flush tables with read lock";
 const UNLOCK: &str = "unlock tables";
@@ -96,6 +96,17 @@ async fn a_login_waits_for_the_read_lock_of_another_job() {
     run_all(&mut closed, &[LOCK]).await;
     closed.disconnect().await.unwrap();
     assert!(run(&mut failed, "flush tables with no lock").await.is_err());
+    let mut unlocked_otherwise = Vec::new();
+    for (text, succeeds) in [
+        ("/*!40000 UNLOCK TABLES */", true),
+        ("unlock tables; select * from missing", false),
+    ] {
+        let mut conn = log_in("job").await;
+        run_all(&mut conn, &[LOCK]).await;
+        let answers = conn.query_iter(text).await.unwrap();
+        assert_eq!(answers.drop_result().await.is_ok(), succeeds, "{text}");
+        unlocked_otherwise.push(conn);
+    }
 
     let mut other = log_in("other").await;
     run_all(&mut other, &[LOCK]).await;
@@ -106,4 +117,27 @@ async fn a_login_waits_for_the_read_lock_of_another_job() {
     let (mut here, elsewhere, ()) = tokio::join!(log_in("job"), stage.log_in_at(1, "job"), backup);
     run_all(&mut here, &[WRITE]).await;
     run_all(&mut elsewhere.unwrap(), &[WRITE]).await;
+}
+
+#[tokio::test]
+async fn the_read_locks_of_one_login_share_one_connection_until_they_end() {
+    const OWN: &str =
+        "select count(*) from information_schema.processlist where user = 'fence_gateway'";
+    let stage = Stage::new().await;
+    let (mut admin, mut dump) = (stage.bed.admin().await, stage.log_in("job").await.unwrap());
+    let grant = format!("5 {}", stage.bed.lock("job"));
+    let marker =
+        format!("select coalesce(is_used_lock(concat('lockd:', sha2('{grant}', 224))), 0)");
+    let (before, mut last) = (number(&mut admin, OWN).await, 0);
+    for _ in 0..10 {
+        run_all(&mut dump, &[LOCK]).await;
+        until(async || number(&mut admin, &marker).await != 0).await;
+        last = number(&mut admin, &marker).await;
+        run_all(&mut dump, &[UNLOCK, LOCK, UNLOCK, LOCK, UNLOCK]).await;
+        // The server may still list a connection that the gateway has closed.
+        assert!(number(&mut admin, OWN).await <= before + 2);
+        until(async || number(&mut admin, &marker).await == 0).await;
+    }
+    let is_open = format!("{OWN} and id = {last}");
+    until(async || number(&mut admin, &is_open).await == 0).await;
 }

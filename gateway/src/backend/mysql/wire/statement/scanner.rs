@@ -5,12 +5,25 @@
 //! `'C:\out\', 'x; begin'` is two values under `NO_BACKSLASH_ESCAPES`, and otherwise one value
 //! followed by a second statement.
 
+/// MariaDB ignores a `/*!` comment with this or a later version of MySQL.
+const FIRST_VERSION_OF_MYSQL_ONLY: u32 = 50_700;
+
+/// The executable comments, `/*! .. */` and `/*M! .. */`, whose content a scanner reads as code.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Entered {
+    None,
+    /// The comments that all supported servers execute.
+    Certain,
+    All,
+}
+
 /// A scanner for SQL words. Finds no word where the text is truncated or not understood.
 #[derive(Clone, Copy)]
 pub(crate) struct Scanner<'a> {
     pub(crate) rest: &'a [u8],
     /// Whether the scanner takes a backslash in a string for an escape.
     has_escapes: bool,
+    entered: Entered,
     /// Whether some mode or encoding makes the server read the scanned text differently.
     pub(super) is_ambiguous: bool,
 }
@@ -24,8 +37,13 @@ impl<'a> Scanner<'a> {
         Scanner {
             rest: text,
             has_escapes,
+            entered: Entered::None,
             is_ambiguous: false,
         }
+    }
+
+    pub(super) fn entering(self, entered: Entered) -> Scanner<'a> {
+        Scanner { entered, ..self }
     }
 
     pub(super) fn skip(&mut self, count: usize) {
@@ -41,7 +59,16 @@ impl<'a> Scanner<'a> {
                     let end = self.rest.iter().position(|&b| b == b'\n');
                     self.skip(end.unwrap_or(self.rest.len()));
                 }
+                [b'*', b'/', after @ ..]
+                    if self.entered != Entered::None && !after.starts_with(b"*") =>
+                {
+                    self.rest = after;
+                }
                 [b'/', b'*', inside @ ..] => {
+                    if let Some(code) = self.code_in(inside) {
+                        self.rest = code;
+                        continue;
+                    }
                     let end = inside.windows(2).position(|pair| pair == b"*/");
                     let comment = end.and_then(|end| inside.get(..end)).unwrap_or(inside);
                     self.is_ambiguous |= match comment {
@@ -158,6 +185,22 @@ impl<'a> Scanner<'a> {
         self.is_ambiguous |= matches!(self.rest, [b'[', ..] | [b'-', b'-', 0x80..=0xff, ..]);
         self.skip(1);
         Some(first)
+    }
+
+    /// Returns the text behind the mark and the version of a comment that this scanner enters.
+    fn code_in(&self, comment: &'a [u8]) -> Option<&'a [u8]> {
+        let ((Entered::Certain | Entered::All, [b'!', rest @ ..])
+        | (Entered::All, [b'M', b'!', rest @ ..])) = (self.entered, comment)
+        else {
+            return None;
+        };
+        let (digits, code) = rest.split_at(rest.iter().take_while(|b| b.is_ascii_digit()).count());
+        let version = digits.iter().fold(0_u32, |version, digit| {
+            version
+                .saturating_mul(10)
+                .saturating_add(u32::from(digit - b'0'))
+        });
+        (self.entered == Entered::All || version < FIRST_VERSION_OF_MYSQL_ONLY).then_some(code)
     }
 
     /// Skips past the quote that ends a string or name.

@@ -255,29 +255,3 @@ fn no_text_makes_the_scanner_fail() {
         }
     }
 }
-
-#[test]
-fn only_locks_that_block_all_commits_count_as_read_locks() {
-    let (flush, stage) = (Some(ReadLock::Flush), Some(ReadLock::BackupStage));
-    for (before, text, after) in [
-        (None, "FLUSH TABLES WITH READ LOCK", flush),
-        (None, "/* dump */ flush table\nwith read lock", flush),
-        (None, "flush local tables with read lock", flush),
-        (None, "flush /*!40101 local */ tables with read lock", flush),
-        (None, "flush no_write_to_binlog table with read lock", flush),
-        (None, "flush tables; flush tables with read lock;", flush),
-        (None, "backup stage start; backup stage block_commit", stage),
-        (None, "flush tables with read lock; unlock tables", None),
-        (None, "flush tables orders with read lock", None),
-        (None, "select '; flush tables with read lock'", None),
-        (None, "backup stage block_ddl", None),
-        (None, "lock instance for backup", None),
-        (flush, "UNLOCK TABLE /* FTWRL */", None),
-        (flush, "unlock instance", flush),
-        (flush, "flush logs; begin; commit", flush),
-        (stage, "unlock tables", stage),
-        (stage, "backup stage end", None),
-    ] {
-        assert_eq!(read_lock_after(text.as_bytes(), before), after, "{text}");
-    }
-}
