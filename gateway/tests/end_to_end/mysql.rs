@@ -3,6 +3,7 @@
 mod administration;
 mod backups;
 mod batches;
+mod certificate_proofs;
 mod check;
 mod conditions;
 mod conversations;
@@ -15,6 +16,7 @@ mod handlers;
 mod holders;
 mod kept;
 mod lifetimes;
+mod names;
 mod old_fences;
 pub(crate) mod production;
 mod read_only;

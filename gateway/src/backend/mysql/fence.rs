@@ -4,3 +4,4 @@ pub mod admin;
 pub(super) mod primary;
 pub(super) mod read_locks;
 pub(super) mod session;
+pub(super) mod vouching;

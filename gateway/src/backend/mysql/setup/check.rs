@@ -11,7 +11,7 @@ use mysql_async::Conn;
 
 use super::script::{REVISION, VERSION, VERSION_PREFIX};
 use crate::backend::mysql::fence::primary::{self, Settings};
-use crate::backend::mysql::wire::connection::{self, field};
+use crate::backend::mysql::wire::connection::{self, field, first};
 use crate::backend::query_timeout::in_time;
 use crate::config::{MysqlConfig, UpstreamTls};
 use crate::net::topology::Call;
@@ -124,6 +124,7 @@ impl Checked {
         if self.server(config, is_mariadb).await? {
             self.fence_rights(config).await?;
             self.probe_authentication(config).await?;
+            self.fenced_users(config).await?;
             self.host_cache().await?;
             self.tables(&config.guards).await?;
         }
@@ -301,6 +302,24 @@ impl Checked {
                 self.note(
                     format!("{account} demands TLS, {PLAIN_CLIENTS}"),
                     REQUIRE_TLS,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds misspelt names in `fenced_users`, which would leave the real account open.
+    async fn fenced_users(&mut self, config: &MysqlConfig) -> Outcome<()> {
+        for user in &config.fenced_users {
+            let rows = self.rows_if_installed("call fence.look_at_user(?)", (user,));
+            if let Some(rows) = rows.await?
+                && !first::<bool>(&rows)?
+            {
+                self.note(
+                    format!(
+                        "mysql.fenced_users lists {user:?}, and the server has no such account"
+                    ),
+                    "correct the name, or create the account",
                 );
             }
         }

@@ -345,7 +345,7 @@ fn wanted(rule: &TableRule, event: &str) -> Vec<(String, String)> {
                 LockPattern::Prefix(prefix) => binary(&format!("\n{prefix}")),
             };
             let message = format!("a write to {rule} needs a ticket of {pattern}, and has ");
-            let message = format!("concat({}, {PRESENTED})", literal(&message));
+            let message = format!("concat({}, {PRESENTED})", preserved(&message));
             return vec![(wanted, message)];
         }
     };
@@ -361,7 +361,7 @@ fn wanted(rule: &TableRule, event: &str) -> Vec<(String, String)> {
         });
         let name = format!("concat({})", pieces.collect::<Vec<_>>().join(", "));
         let message = literal(&format!("a write to {rule} needs the ticket of lock "));
-        let null = literal(&format!(
+        let null = preserved(&format!(
             "a null in a column of {lock} names no lock of {rule}"
         ));
         (
@@ -374,6 +374,15 @@ fn wanted(rule: &TableRule, event: &str) -> Vec<(String, String)> {
         )
     };
     rows.iter().map(of_row).collect()
+}
+
+/// Encodes a text for a trigger's body, so that [`Trigger::is_current`] finds it in the catalog.
+/// The catalog's copy of a literal loses its escapes, and the characters that `utf8mb3` lacks.
+fn preserved(text: &str) -> String {
+    match text.contains(|it| matches!(it, '\\' | '\'' | '\u{10000}'..)) {
+        true => format!("cast({} as char character set utf8mb4)", binary(text)),
+        false => literal(text),
+    }
 }
 
 /// Builds the search text for exactly this lock. In a connection's list of locks, each name stands
@@ -397,16 +406,22 @@ mod tests {
     #[test]
     fn names_are_quoted_and_placeholders_filled() {
         let sql = replace(&rule("Or`ders", "it's\\%"), "insert").join("\n");
-        for part in [
-            "trigger `fence_i_Or``ders`",
-            "x'0a697427735c'",
-            "it''s\\\\%",
-        ] {
+        let message = binary("a write to shop.Or`ders needs a ticket of it's\\%, and has ");
+        for part in ["trigger `fence_i_Or``ders`", "x'0a697427735c'", &message] {
             assert!(sql.contains(part), "{part}: {sql}");
         }
         assert!(!sql.contains('{'), "{sql}");
         let of_row = body(&rule("t", "t/{id}"), "insert");
         assert!(!of_row.replace("t/{id}", "").contains('{'), "{of_row}");
+    }
+
+    #[test]
+    fn a_message_that_the_catalog_preserves_stays_a_literal() {
+        let body = body(&rule("t", "größe \"1\"/%"), "insert");
+        assert!(
+            body.contains("ticket of größe \"1\"/%, and has '"),
+            "{body}"
+        );
     }
 
     #[test]

@@ -403,6 +403,33 @@ end
 -- Returns the proof that makes a MariaDB client trust a self-signed certificate: a digest of the
 -- password's hash, the login's nonce and the certificate. The gateway has its own certificate, but
 -- only the server knows the hash. Returns NULL if the account has no suitable password.
+--
+-- `account` is the CURRENT_USER() of the connection p. It must have that connection's user name, so
+-- that no caller gets a digest for an account that has not logged in.
+create or replace definer = fence_owner@localhost procedure fence.vouch_for(
+    p bigint unsigned, account varbinary(2000), scramble varbinary(64), certificate blob)
+  reads sql data sql security definer
+begin
+  /*M! declare hash varbinary(200);
+  declare v_plugin, v_text varchar(300);
+  select u.plugin, u.authentication_string into v_plugin, v_text
+    from information_schema.processlist pr join mysql.user u on u.user in (pr.user, '')
+   where pr.id = p and u.is_role = 'N' and cast(concat(u.user, '@', u.host) as binary) = account;
+  if v_plugin = 'mysql_native_password' then
+    set hash = unhex(substring(v_text, 2));
+  elseif v_plugin = 'ed25519' then
+    set hash = from_base64(concat(v_text, '='));
+  elseif v_plugin = 'parsec' then
+    set hash = concat(cast(left(v_text, 1) as binary), char(conv(substring(v_text, 2, 1), 36, 10)),
+      from_base64(substring(v_text, 4, 24)), from_base64(concat(substring(v_text, 29), '=')));
+  end if;
+  select upper(sha2(concat(hash, scramble, unhex(sha2(certificate, 256))), 256)); */
+  /*!80000 select null; */
+end
+//
+
+-- Like fence.vouch_for, for gateways of 0.10.0 and for connections that refuse to name their account.
+-- Guesses the account from the name of the client's host.
 create or replace definer = fence_owner@localhost procedure fence.vouch(
     p bigint unsigned, scramble varbinary(64), certificate blob)
   reads sql data sql security definer

@@ -11,6 +11,8 @@ grant execute on procedure fence.clear_way to {user}@'%'
 //
 grant execute on procedure fence.vouch to {user}@'%'
 //
+grant execute on procedure fence.vouch_for to {user}@'%'
+//
 grant execute on procedure fence.give_back to {user}@'%'
 //
 -- MySQL lists prepared XA transactions only to accounts with this privilege.
@@ -49,6 +51,8 @@ grant execute on procedure fence.look_at_schemas to {user}@'%'
 grant execute on procedure fence.look_at_column to {user}@'%'
 //
 grant execute on procedure fence.look_at_logins to {user}@'%'
+//
+grant execute on procedure fence.look_at_user to {user}@'%'
 //
 grant execute on procedure fence.admit_many to {user}@'%'
 //

@@ -162,6 +162,15 @@ begin
 end
 //
 
+-- Returns whether any account has exactly this user name.
+create or replace definer = fence_owner@localhost procedure fence.look_at_user(p_user blob)
+  reads sql data sql security definer
+begin
+  select count(*) > 0 from mysql.user u
+   where cast(u.user as binary) = p_user /*M! and u.is_role = 'N' */;
+end
+//
+
 -- Lists the schema, table and name of all cascading foreign keys, which change a table's rows
 -- without firing its triggers. In MariaDB the actions are read from InnoDB, because in some
 -- versions the view of referential constraints shows accounts nothing; the mask 15 selects every

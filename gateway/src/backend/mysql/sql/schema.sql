@@ -2,6 +2,7 @@
 -- from earlier versions. An administrator may run it again; it locks no table that needs no change.
 -- Applications get no right to any of it. SQL for only one of the two servers stands in a comment
 -- that only that one runs: /*M! for MariaDB, /*!80000 for MySQL.
+set names utf8mb4;
 delimiter //
 
 set session sql_mode = 'STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION'

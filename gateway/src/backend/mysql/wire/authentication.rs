@@ -44,7 +44,7 @@ pub(crate) struct Authenticated {
     pub(crate) is_mariadb: bool,
     /// The client's proof, if it needs one because it is on another machine.
     pub(crate) proof: Option<Proof>,
-    /// The nonce that the client's authentication used.
+    /// The nonce for the proof of the gateway's certificate.
     pub(crate) scramble: Vec<u8>,
     /// The server's final OK packet of the login, and its sequence number.
     pub(crate) done: Vec<u8>,
@@ -293,13 +293,13 @@ pub(crate) async fn relay(
     }
 }
 
-/// Returns the new nonce in the server's request to switch the authentication method.
+/// Returns the new nonce in the server's request to switch to `mysql_native_password`. The nonces
+/// of other methods are no part of the proof of a certificate.
 fn other_scramble(payload: &[u8]) -> Option<Vec<u8>> {
     let mut rest = Fields(payload);
-    if rest.u8()? != SWITCH {
+    if rest.u8()? != SWITCH || rest.text()? != b"mysql_native_password" {
         return None;
     }
-    rest.text()?;
     Some(rest.0.strip_suffix(b"\0").unwrap_or(rest.0).to_vec())
 }
 

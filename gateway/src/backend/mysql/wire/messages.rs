@@ -203,16 +203,13 @@ impl ServerRefusal {
             .filter(|_| ServerRefusal::is_one(payload))?;
         let (code, text) = body.split_at_checked(5)?;
         let text = String::from_utf8_lossy(text).into_owned();
-        let behind = |words: &str| {
-            let rest = text.split_once(words).map(|(_, rest)| rest);
-            rest.and_then(|rest| rest.split(' ').next())
-                .unwrap_or_default()
-                .to_owned()
-        };
+        let code = String::from_utf8_lossy(code).into_owned();
+        let words = text.strip_suffix(&format!(" ({code})")).unwrap_or(&text);
+        let (resource, lock) = names_in(words).unwrap_or_default();
         Some(ServerRefusal {
-            code: String::from_utf8_lossy(code).into_owned(),
-            resource: behind("a write to "),
-            lock: behind("of lock "),
+            code,
+            resource: resource.to_owned(),
+            lock: lock.to_owned(),
             text,
         })
     }
@@ -225,6 +222,31 @@ impl ServerRefusal {
             text: &self.text,
         }
     }
+}
+
+/// Returns the table and the lock in a trigger's message, each empty if the message has none.
+fn names_in(message: &str) -> Option<(&str, &str)> {
+    const OF_ROW: &str = " needs the ticket of lock ";
+    if let Some(rest) = message.strip_prefix("stale ticket: ") {
+        return Some(("", rest.split_once(", of lock ")?.1));
+    }
+    if let Some(rest) = message.strip_prefix("a null in a column of ") {
+        return Some((rest.rsplit_once(" names no lock of ")?.1, ""));
+    }
+    let rest = message.strip_prefix("a write to ")?;
+    let (table, rest) = split_name(rest, &[OF_ROW, " needs a ticket of "]);
+    let rest = rest.strip_prefix(OF_ROW).unwrap_or_default();
+    let endings = [" and has none", " and has only tickets of other locks: "];
+    Some((table, split_name(rest, &endings).0))
+}
+
+/// Splits a text before the first of the phrases that can follow a name. Names may contain spaces,
+/// and a trigger cuts a long message anywhere, even within such a phrase.
+fn split_name<'a>(text: &'a str, phrases: &[&str]) -> (&'a str, &'a str) {
+    let mut splits = text.match_indices(' ').map(|(at, _)| text.split_at(at));
+    let begins = |rest: &str, phrase: &str| rest.starts_with(phrase) || phrase.starts_with(rest);
+    let split = splits.find(|(_, rest)| phrases.iter().any(|phrase| begins(rest, phrase)));
+    split.unwrap_or((text, ""))
 }
 
 /// Builds the error packet and the log message for a refused session.
@@ -288,5 +310,29 @@ mod tests {
         let text = "a write to shop.orders needs a ticket of orders/%, and has none";
         assert_eq!(read("FN002", text).unwrap().resource, "shop.orders");
         assert_eq!(read("45000", "a write to"), None);
+    }
+
+    #[test]
+    fn names_with_spaces_are_read_from_whole_and_cut_messages() {
+        let (table, lock) = ("shop.order lines", "a and has b");
+        let of_row = format!("a write to {table} needs the ticket of lock {lock}");
+        let of_table = format!("a write to {table} needs a ticket of kind of lock %, and has none");
+        let null = format!("a null in a column of a {{b}} names no lock of {table}");
+        let stale = format!("stale ticket: token 5 was shown, 7 is needed, of lock {lock}");
+        for (message, names) in [
+            (format!("{of_row} and has none"), (table, lock)),
+            (
+                format!("{of_row} and has only tickets of other locks: x y"),
+                (table, lock),
+            ),
+            (format!("{of_row} and has on"), (table, lock)),
+            (of_row, (table, lock)),
+            (format!("a write to {table} needs the ti"), (table, "")),
+            (of_table, (table, "")),
+            (null, (table, "")),
+            (stale, ("", lock)),
+        ] {
+            assert_eq!(names_in(&message), Some(names), "{message}");
+        }
     }
 }

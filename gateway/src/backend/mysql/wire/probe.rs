@@ -1,4 +1,4 @@
-//! Asks on a client's idle connection which server it has reached, or how its account logs in.
+//! Asks on a client's idle connection which server it has reached, or about its account.
 //! The client sees neither the query nor the answer.
 
 use std::io;
@@ -37,6 +37,19 @@ pub(crate) async fn is_at(
 pub(super) async fn account(server: &mut Stream, dialect: Dialect) -> io::Result<String> {
     let account = value(server, dialect, "show create user current_user()").await?;
     Ok(String::from_utf8_lossy(&account.unwrap_or_default()).into_owned())
+}
+
+/// Returns the connection's account as `user@host`, or `None` if the server refuses to say.
+pub(crate) async fn current_user(
+    server: &mut Stream,
+    dialect: Dialect,
+) -> io::Result<Option<Vec<u8>>> {
+    value(
+        server,
+        dialect,
+        "select cast(current_user() as binary) limit 1",
+    )
+    .await
 }
 
 /// Returns the first value of a query's answer, or `None` after an error.
