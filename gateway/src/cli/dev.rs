@@ -2,6 +2,7 @@
 //! in this process and the embedded store; nothing has to be installed.
 
 mod background;
+mod console;
 pub(super) mod control;
 mod database;
 pub(super) mod directory;
@@ -17,8 +18,6 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use lockd_protocol::types::Token;
-use lockd_runtime::listen::Address;
-use lockd_runtime::monitoring::DEV_GATEWAY_SOCKET;
 use lockd_server::dev::DevCell;
 use lockd_server::provision::init::{InitOptions, Predecessor};
 use tempfile::TempDir;
@@ -155,12 +154,10 @@ impl DevArgs {
         let mut config = Config::parse(&file, &text)?;
         config.upstream = own;
         config.records_cells = false;
-        config.metrics = match forwarder {
-            Some(_) => metrics_beside(Path::new(directory::CLIENT_CONFIG)),
-            None => cell
-                .as_ref()
-                .and_then(|it| metrics_beside(&it.client_config())),
-        };
+        config.metrics = cell.as_ref().and_then(|cell| match forwarder {
+            Some(_) => console::prepare(Path::new(directory::CLIENT_CONFIG), cell),
+            None => console::prepare(&cell.client_config(), cell),
+        });
         if let Upstream::Postgres(server) = &mut config.upstream {
             // A developer often has only one role. Local clients gain nothing by that, unless the
             // server trusts this process's user on a Unix socket.
@@ -226,20 +223,6 @@ impl DevArgs {
         text += &format!("[cell]\nclient_config = {client_config}\n");
         Ok(text)
     }
-}
-
-/// Returns the socket at which `lockd console` looks for this gateway, unless its path is too long.
-fn metrics_beside(client_config: &Path) -> Option<Address> {
-    let path = client_config.with_file_name(DEV_GATEWAY_SOCKET);
-    if std::os::unix::net::SocketAddr::from_pathname(&path).is_err() {
-        output::warn(format_args!(
-            "note: `lockd console` cannot show the fence, because {} is too long for a socket; \
-             give --data a shorter path",
-            path.display()
-        ));
-        return None;
-    }
-    Some(Address::Unix(path))
 }
 
 /// Reports an invalid field under the name of its flag, because the user has written no file.

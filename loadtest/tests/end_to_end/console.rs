@@ -1,5 +1,7 @@
 //! Tests `lockd console` in a real browser, with a gateway that has refused a write, and with jobs.
 
+mod operating;
+
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -241,7 +243,7 @@ fn check_strips_of_runs(browser: &Browser, cell: &DevCell) {
         (troubled.as_str(), "-- false", 1),
     ] {
         let mut once = Command::new(binaries().join("lockd"));
-        once.args(["once", job, "--every", "1d", "--again", "--config"]);
+        once.args(["once", job, "--every", "90m", "--again", "--config"]);
         once.arg(cell.client_config()).args(rest.split(' '));
         assert_eq!(once.status().unwrap().code(), Some(code));
     }
@@ -250,6 +252,10 @@ fn check_strips_of_runs(browser: &Browser, cell: &DevCell) {
                     .map(row => [...row.cells].slice(0, 3).map(cell => cell.textContent.trim()))";
     let first = [troubled.as_str(), "failed (exit code 1)", "failed ok"];
     assert_eq!(browser.run(rows), json!([first, ["backup", "ok", "ok"]]));
+    browser.wait_for("jobs", "1 h 30 min");
+    let durations = "return [period(90061e3), span(90061e3), span(61500), span(1500), span(0)]";
+    let words = json!(["1 d 1 h 1 min 1 s", "1 d 1 h", "1 min 1 s", "1 s", "0 ms"]);
+    assert_eq!(browser.run(durations), words);
     let colours = "return new Set([...document.querySelectorAll('.run')]
                        .map(run => getComputedStyle(run).backgroundColor)).size";
     assert_eq!(browser.run(colours), 2);
@@ -294,6 +300,7 @@ async fn operator_breaks_a_lock_by_keyboard_in_a_browser() {
     browser.wait_for("locks", NAME);
     browser.wait_for("fences", ORDER);
     browser.wait_for("refusals", "FN001");
+    browser.wait_for("refusals", "was shown with token");
     let cells = |table: &str, row: usize| {
         format!("[...find({table:?}).tBodies[0].rows[{row}].cells].map(cell => cell.textContent)")
     };
@@ -323,12 +330,13 @@ async fn operator_breaks_a_lock_by_keyboard_in_a_browser() {
     browser.press(ENTER);
     browser.tab_to(&format!("Break token {}", holder.token()));
     browser.press(ENTER);
-    browser.wait_for("said", "It has moved.");
+    browser.wait_for("said", "has lost the lock");
     let next = waiter.await.unwrap();
     assert!(next.token() > holder.token());
     browser.press(ESCAPE);
     browser.wait_until(&focused);
 
+    operating::check_search(&browser);
     check_strips_of_runs(&browser, &cell);
     let title = browser.run("return document.title");
     assert_eq!(title, "lockd", "a name became a part of the page");

@@ -15,6 +15,10 @@ use crate::node::config::NodeConfig;
 use crate::node::{self, ServeError};
 use crate::provision::init::{CellLayout, InitError, InitOptions, init};
 
+/// The name of the link to the operator's directory that `gateway dev` puts beside a client's
+/// configuration, so that `lockd console` can break locks.
+pub const OPERATOR_LINK: &str = "operator";
+
 /// Maximum attempts to start a cell in a temporary directory.
 const TRIES_MAX: u32 = 5;
 

@@ -1,9 +1,10 @@
 //! The cell in a browser, served by `lockd console` or at a node's address for monitoring.
 //!
 //! The console is an ordinary client: its identity limits the data that it shows, and breaking
-//! locks needs an operator's identity. Each request needs the key in the page's URL, which other
+//! locks needs an operator's identity, which a `gateway dev` offers for its own cell. Each request needs the key in the page's URL, which other
 //! users of the machine and pages of other sites do not have.
 
+mod dev;
 mod fencing;
 mod gateways;
 mod jobs;
@@ -81,11 +82,13 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         drawn.map_err(|_| Failure::other("the operating system provides no random numbers"))?;
         args.config.observer().await?.close().await;
         let key = HEXLOWER.encode(&random);
-        let gateways = match args.config.file() {
-            Some(file) if args.gateways.is_empty() => Vec::from_iter(gateways::of_dev(&file)),
+        let file = args.config.file();
+        let gateways = match &file {
+            Some(file) if args.gateways.is_empty() => Vec::from_iter(dev::gateway(file)),
             _ => args.gateways.clone(),
         };
-        let console = Console::site(args.config.clone(), &gateways, &key);
+        let operator = file.as_deref().and_then(dev::operator).map(ConfigArgs::of);
+        let console = Console::site(args.config.clone(), operator, &gateways, &key);
         let cannot = |error| Failure::other(format!("cannot listen on {}: {error}", args.listen));
         let listener = Listener::bind(&args.listen, 0o600).await.map_err(cannot)?;
         let bound = listener.address().map_err(cannot)?;
@@ -123,7 +126,7 @@ pub(super) fn of_node(path: &Path, node: &NodeConfig) -> Result<Option<Arc<dyn S
             format!("{file}: {problem}; make it with `openssl rand -hex 16`"),
         )
     })?;
-    Ok(Some(Console::site(config, &console.gateways, &key)))
+    Ok(Some(Console::site(config, None, &console.gateways, &key)))
 }
 
 fn read_key(path: &Path) -> Result<String, String> {
@@ -139,6 +142,8 @@ fn read_key(path: &Path) -> Result<String, String> {
 
 struct Console {
     config: ConfigArgs,
+    /// The configuration with which locks are broken.
+    operator: ConfigArgs,
     gateways: Vec<Address>,
     /// The digest of the `Authorization` header that requests must carry. Comparing digests keeps
     /// timing from leaking the console's key.
@@ -163,7 +168,10 @@ enum Question {
         name: String,
     },
     Sessions,
-    Gateways,
+    Gateways {
+        #[serde(default)]
+        prefix: String,
+    },
     Break {
         name: String,
         /// The fencing token of the grant to break, as the console's page displayed it; a string,
@@ -193,8 +201,14 @@ impl Site for Console {
 }
 
 impl Console {
-    fn site(config: ConfigArgs, gateways: &[Address], key: &str) -> Arc<dyn Site> {
+    fn site(
+        config: ConfigArgs,
+        operator: Option<ConfigArgs>,
+        gateways: &[Address],
+        key: &str,
+    ) -> Arc<dyn Site> {
         Arc::new(Console {
+            operator: operator.unwrap_or_else(|| config.clone()),
             config,
             gateways: gateways.to_vec(),
             authorization: digest(&SHA256, format!("Bearer {key}").as_bytes()),
@@ -226,13 +240,17 @@ impl Console {
             Ok(question) => question,
             Err(error) => return refuse(StatusCode::BAD_REQUEST, &error),
         };
+        let late = match question {
+            Question::Break { .. } => {
+                "the cell does not answer in time: the lock may have been broken or not; check \
+                 who holds it now"
+            }
+            _ => "the cell does not answer in time",
+        };
         match timeout(CONSOLE_ANSWER_TIME_MAX, Box::pin(self.find_out(question))).await {
             Ok(Ok(value)) => respond(StatusCode::OK, "application/json", value.to_string().into()),
             Ok(Err(failure)) => refuse(StatusCode::BAD_GATEWAY, &failure.message),
-            Err(_) => refuse(
-                StatusCode::GATEWAY_TIMEOUT,
-                "the cell does not answer in time",
-            ),
+            Err(_) => refuse(StatusCode::GATEWAY_TIMEOUT, late),
         }
     }
 
@@ -259,7 +277,9 @@ impl Console {
                 let read = sessions::largest(self.config.clone());
                 self.sessions.get("", Box::pin(read)).await
             }
-            Question::Gateways => Ok(Value::Array(gateways::records(&self.gateways).await?)),
+            Question::Gateways { prefix } => Ok(Value::Array(
+                gateways::records(&self.gateways, &prefix).await?,
+            )),
             Question::Break {
                 name,
                 token,
@@ -268,7 +288,10 @@ impl Console {
             } => {
                 let token = token.map(|token| token.parse().map(Token)).transpose();
                 let token = token.map_err(|_| Failure::usage("the token must be a number"))?;
-                let client = self.config.client()?.description("lockd console");
+                if reason.trim().is_empty() {
+                    return Err(Failure::usage("give a reason, for the holder and the log"));
+                }
+                let client = self.operator.client()?.description("lockd console");
                 let client = client.without_session().connect().await?;
                 let request = Break {
                     name: &name,

@@ -128,24 +128,33 @@ async fn an_unchanged_program_is_fenced_in_each_run_and_uninstall_leaves_nothing
     assert_eq!(column(&server, INVENTORY).await, before);
 }
 
-/// Returns the fence's state that `lockd console`, without flags, shows for the holder of `job`.
-fn fence_in_console(directory: &Path, config: &str) -> String {
+/// Sends a request of its page to a `lockd console` without flags, and returns the answer.
+fn ask_console(directory: &Path, config: &str, body: &str) -> serde_json::Value {
     let mut lockd = Command::new(Path::new(GATEWAY).with_file_name("lockd"));
     lockd.arg("console").current_dir(directory);
     let mut console = spawn(lockd.env("LOCKD_CONFIG", config));
     let line = console.read_line(PATIENCE).unwrap();
     let url = line.strip_prefix("open http://").unwrap();
     let (address, key) = url.split_once("/#").unwrap();
-    let body = r#"{"ask":"lock","name":"job"}"#;
     let head = format!("POST /ask HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {key}");
     let request = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     let (mut stream, mut answer) = (TcpStream::connect(address).unwrap(), String::new());
     stream.write_all(request.as_bytes()).unwrap();
     stream.read_to_string(&mut answer).unwrap();
     let (_, body) = answer.split_once("\r\n\r\n").unwrap();
-    let lock: serde_json::Value = serde_json::from_str(body).unwrap();
-    let state = lock["holders"][0]["fencing"]["state"].as_str();
-    state.expect(body).to_owned()
+    serde_json::from_str(body).unwrap()
+}
+
+/// Checks that the console shows the fence with a client's and with the operator's configuration,
+/// and that it breaks the lock `job` with the client's.
+fn check_console(directory: &Path, client: &str, operator: &str) {
+    for config in [client, operator] {
+        let lock = ask_console(directory, config, r#"{"ask":"lock","name":"job"}"#);
+        assert_eq!(lock["holders"][0]["fencing"]["state"], "admitted", "{lock}");
+    }
+    let request = r#"{"ask":"break","name":"job","reason":"a trial","now":true}"#;
+    let broken = ask_console(directory, client, request);
+    assert_eq!(broken["moved"], true, "{broken}");
 }
 
 /// Starts `psql` with a login under the lock `job`, and waits until it has connected.
@@ -161,12 +170,13 @@ fn log_in(config: &Path, url: &str) -> Process {
 }
 
 #[test]
-fn the_console_shows_the_fence_of_a_foreground_and_a_background_gateway() {
+fn the_console_shows_the_fence_and_breaks_locks_of_a_foreground_and_a_background_gateway() {
     let server = postgres::start(&Default::default()).unwrap();
     let gateway = Dev::start(&server);
     let psql = log_in(Path::new(&gateway.cell), &gateway.url);
-    assert_eq!(fence_in_console(Path::new("/"), &gateway.cell), "admitted");
-    finish(psql, "");
+    let operator = gateway.cell.replace("/client/", "/operator/");
+    check_console(Path::new("/"), &gateway.cell, &operator);
+    psql.output(PATIENCE).unwrap();
     gateway.stop();
 
     // The socket's absolute path is too long in this directory.
@@ -177,8 +187,8 @@ fn the_console_shows_the_fence_of_a_foreground_and_a_background_gateway() {
     let trial = Trial::start(server, direct, &start);
     let home = trial.directory.path().join(deep);
     let psql = log_in(&home.join("client.toml"), &trial.run("printf %s $FENCED").1);
-    assert_eq!(fence_in_console(&home, "client.toml"), "admitted");
-    finish(psql, "");
+    check_console(&home, "client.toml", ".lockd-dev/operator/client.toml");
+    psql.output(PATIENCE).unwrap();
 }
 
 #[tokio::test]

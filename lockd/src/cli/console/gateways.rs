@@ -1,7 +1,5 @@
 //! The console's requests to the monitoring addresses of gateways.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 use std::sync::Arc;
 
 use lockd_protocol::{LockName, Token};
@@ -40,21 +38,6 @@ struct Listed {
     presented: Option<bool>,
 }
 
-/// Returns the address of the `gateway dev` that has written this client configuration, if any.
-pub(super) fn of_dev(client_config: &Path) -> Option<Address> {
-    let config = client_config.canonicalize().ok()?;
-    let socket = config.with_file_name(monitoring::DEV_GATEWAY_SOCKET);
-    // In a shared directory, another user could leave a socket that reports false marks.
-    let owner = |path: &Path| path.symlink_metadata().ok().map(|it| it.uid());
-    if owner(&socket)? != owner(&config)? {
-        return None;
-    }
-    // A socket's path has only about 100 bytes, which a project's directory may exceed.
-    let here = std::env::current_dir().unwrap_or_default();
-    let relative = socket.strip_prefix(here).unwrap_or(&socket);
-    Some(Address::Unix(relative.to_owned()))
-}
-
 /// Asks each gateway for the marks of these locks.
 pub(super) async fn marks(gateways: &[Address], locks: &[LockName]) -> Result<Vec<Asked>, Failure> {
     let paths: Arc<[String]> = lookups(locks).into();
@@ -70,10 +53,11 @@ pub(super) async fn marks(gateways: &[Address], locks: &[LockName]) -> Result<Ve
     together(gateways.iter().map(Gateway::new).map(ask).collect()).await
 }
 
-/// Fetches each gateway's newest marks, fenced-out holders and refusals.
-pub(super) async fn records(gateways: &[Address]) -> Result<Vec<Value>, Failure> {
-    let gateways = gateways.iter().map(Gateway::new);
-    together(gateways.map(Gateway::records).collect()).await
+/// Fetches each gateway's newest marks, fenced-out holders and refusals, for the locks whose names
+/// begin with `prefix`.
+pub(super) async fn records(gateways: &[Address], prefix: &str) -> Result<Vec<Value>, Failure> {
+    let records = |address| Gateway::new(address).records(prefix.to_owned());
+    together(gateways.iter().map(records).collect()).await
 }
 
 impl Gateway {
@@ -99,17 +83,36 @@ impl Gateway {
     }
 
     /// Builds the gateway's part of the page. A failure is reported in `error`.
-    async fn records(self) -> Value {
-        let newest = format!("/fences?limit={CONSOLE_ITEMS_MAX}");
+    async fn records(self, prefix: String) -> Value {
+        // A search needs as many marks as the gateway lists.
+        let newest = match prefix.is_empty() {
+            true => format!("/fences?limit={CONSOLE_ITEMS_MAX}"),
+            false => "/fences".to_owned(),
+        };
         let (clients, fences) = tokio::join!(self.get("/clients"), self.get(&newest));
         let error = clients.as_ref().err().or(fences.as_ref().err()).cloned();
         let (clients, fences): (Value, Value) =
             (clients.unwrap_or_default(), fences.unwrap_or_default());
-        let list = |list: &Value| list.as_array().cloned().unwrap_or_default();
+        let matches = |it: &&Value| {
+            it["lock"]
+                .as_str()
+                .is_some_and(|it| it.starts_with(&prefix))
+        };
+        let list = |list: &Value| -> Vec<Value> {
+            list.as_array()
+                .into_iter()
+                .flatten()
+                .filter(matches)
+                .cloned()
+                .collect()
+        };
+        let mut marks = list(&fences["fences"]);
+        let more = fences["more"] == true || marks.len() > CONSOLE_ITEMS_MAX as usize;
+        marks.truncate(CONSOLE_ITEMS_MAX as usize);
         json!({
             "gateway": self.address.to_string(),
-            "fences": list(&fences["fences"]),
-            "more": fences["more"] == true,
+            "fences": marks,
+            "more": more,
             "fenced_out": list(&clients["fenced_out"]),
             "refusals": list(&clients["refusals"]),
             "error": error,
