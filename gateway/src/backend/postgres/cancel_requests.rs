@@ -44,7 +44,8 @@ pub(super) struct Watch<P> {
 /// The limits of a gateway's waiting cancel requests.
 pub(super) struct Limits {
     connections: Arc<Semaphore>,
-    /// The requests without a session here, which anybody can send.
+    /// Limits the waiting requests whose key matches no session of this gateway. A cancel request
+    /// needs no login, so anybody can send these.
     foreign: Arc<Semaphore>,
 }
 
@@ -386,7 +387,8 @@ mod tests {
 
     const CX: Context<'static> = Context::from_waker(Waker::noop());
 
-    /// Returns a session that has noticed a request for its messages before the position 2.
+    /// Returns a session that has sent the messages 0 and 1, and has then noticed a cancel request.
+    /// Only message 0 is answered.
     fn requested(bytes: &[u8]) -> (Watch<u8>, Arc<Key>) {
         let (mut watch, key) = (Watch::new(bytes), Key::find(bytes));
         assert!(key.update(State::request) && watch.notices_request(&CX));

@@ -79,8 +79,9 @@ impl Yielding {
         }
     }
 
-    /// Notes a try that has failed. It starts no head start, so that the machine keeps trying, and
-    /// learns of the release.
+    /// Records that this machine has tried the lock and found it held. The wait is not extended
+    /// here: a machine that may not read the lock has to keep trying, or it would not notice the
+    /// release.
     pub(super) fn observe_refusal(&mut self) {
         self.was_lock_held = true;
     }
