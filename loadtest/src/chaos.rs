@@ -341,13 +341,11 @@ async fn run_one(
 
 /// Returns the shell command that runs `loadtest` with these arguments.
 fn shell_command(arguments: Vec<String>) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-,./".contains(c);
-    let quoted = |word: String| match word.chars().all(is_plain) {
-        true => word,
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    };
-    let words = arguments.into_iter().map(quoted);
-    format!("loadtest {}", words.collect::<Vec<_>>().join(" "))
+    let words = shlex::try_join(arguments.iter().map(String::as_str));
+    format!(
+        "loadtest {}",
+        words.expect("no argument of a process contains NUL")
+    )
 }
 
 fn reason(error: impl std::fmt::Display) -> String {

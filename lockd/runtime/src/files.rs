@@ -6,6 +6,7 @@
 mod pem;
 mod secrets;
 
+use std::borrow::Cow;
 use std::io::{Error, ErrorKind, Read as _};
 use std::path::Path;
 
@@ -44,7 +45,7 @@ pub fn read_bytes(path: &Path) -> std::io::Result<Vec<u8>> {
 /// # Errors
 /// As [`read_bytes`], or if the file is not text.
 pub fn read(path: &Path) -> std::io::Result<String> {
-    let decoded = decode(read_bytes(path)?);
+    let decoded = decode(&read_bytes(path)?).map(Cow::into_owned);
     decoded.map_err(|error| Error::new(ErrorKind::InvalidData, error))
 }
 
@@ -58,29 +59,22 @@ pub fn read_pem(path: &Path) -> std::io::Result<String> {
 }
 
 /// Decodes text according to its byte order mark, or as UTF-8 without one.
-fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    let wide = |rest: &[u8], read: fn([u8; 2]) -> u16| {
-        let (pairs, odd) = rest.as_chunks::<2>();
-        let units: Vec<u16> = pairs.iter().map(|pair| read(*pair)).collect();
-        let text = String::from_utf16(&units).ok().filter(|_| odd.is_empty());
-        text.ok_or_else(|| {
-            "it begins as UTF-16 but is not valid UTF-16: save it as UTF-8".to_owned()
-        })
-    };
-    match bytes.as_slice() {
-        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest.to_vec()),
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
-        _ => decode_utf8(bytes),
+///
+/// # Errors
+/// A message with the first line that is not valid in that encoding.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    match text
+        .find(char::REPLACEMENT_CHARACTER)
+        .filter(|_| has_errors)
+    {
+        None => Ok(text),
+        Some(at) => Err(format!(
+            "line {} is not text in {}: save the file as UTF-8",
+            line_at(text.as_bytes(), at),
+            encoding.name()
+        )),
     }
-}
-
-fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
-    String::from_utf8(bytes).map_err(|error| {
-        let good = error.utf8_error().valid_up_to();
-        let line = line_at(error.as_bytes(), good);
-        format!("line {line} is not text in UTF-8: save the file as UTF-8")
-    })
 }
 
 /// Reads TOML.
@@ -159,7 +153,9 @@ fn is_secret(key: &str) -> bool {
 fn remedy(line: &str, message: &str) -> Option<&'static str> {
     const TYPESET: &str = "\u{201c}\u{201d}\u{201e}\u{2018}\u{2019}\u{ab}\u{bb}";
     let value = line.split_once('=').map_or(line, |(_, value)| value).trim();
-    if value.starts_with(|c| TYPESET.contains(c)) {
+    if line.contains('\r') {
+        Some("a line ends with a carriage return alone: save the file with Unix line ends")
+    } else if value.starts_with(|c| TYPESET.contains(c)) {
         Some("write straight quotation marks, as in \"...\"")
     } else if line.contains('\u{a0}') {
         Some("there is a no-break space: write a plain one")
@@ -186,6 +182,8 @@ impl Kind {
     /// that are unique to each. A file with a syntax error is judged by its single lines.
     #[must_use]
     pub fn of(text: &str) -> Option<Kind> {
+        // TOML does not allow a carriage return alone as a line's end.
+        let text = &text.replace('\r', "\n");
         let fields = toml::from_str::<toml::Table>(text);
         let has = |field| match &fields {
             Ok(fields) => fields.contains_key(field),
@@ -230,11 +228,11 @@ mod tests {
             wide(u16::to_le_bytes, [0xff, 0xfe]),
             wide(u16::to_be_bytes, [0xfe, 0xff]),
         ] {
-            assert_eq!(decode(bytes).as_deref(), Ok(TEXT));
+            assert_eq!(decode(&bytes).as_deref(), Ok(TEXT));
         }
-        let latin = decode(b"a = 1\nname = \"Zo\xeb\"\n".to_vec());
+        let latin = decode(b"a = 1\nname = \"Zo\xeb\"\n");
         assert!(latin.is_err_and(|error| error.contains("line 2")));
-        assert!(decode(b"\xff\xfea".to_vec()).is_err_and(|error| error.contains("UTF-16")));
+        assert!(decode(b"\xff\xfea").is_err_and(|error| error.contains("UTF-16")));
     }
 
     #[derive(Debug, Deserialize)]
@@ -261,6 +259,7 @@ mod tests {
             ("ca =\u{a0}\"ca.pem\"\n", "no-break space"),
             ("ca = \"a\"\nport = \"x\"\n", "line 2, `port`"),
             ("ca = \"a\"\ncolour = 3\n", "line 2, `colour`"),
+            ("port = 1\rca = \"a\"\r", "Unix line ends"),
             ("port = 3\n", "missing field `ca`"),
         ] {
             let problem = problem(text);
@@ -298,6 +297,7 @@ mod tests {
         for (text, kind) in [
             ("metrics = 127.0.0.1:9188\ndata = \"d\"", Kind::Node),
             ("listen = \"x\"\ndata: d\n[[member]]", Kind::Node),
+            ("node = 1\rdata = \"d\"\r", Kind::Node),
             ("nodes = [a:1]", Kind::Client),
             ("listen = x\n[store]\ndata = \"d\"", Kind::Gateway),
         ] {

@@ -3,6 +3,8 @@
 //! Each change is atomic and durable, and none replaces an existing file. A command that consists
 //! of such changes can be repeated after an interruption, and never undoes an edit.
 
+use std::borrow::Cow;
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
@@ -259,15 +261,12 @@ impl Machine {
     }
 }
 
-/// Quotes a path for a shell, if it needs that.
+/// Quotes a path or another word of a printed command for a shell, if it needs that.
 #[must_use]
-pub fn quoted(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+@:,".contains(c);
-    match text.chars().all(is_plain) {
-        true => text.into_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+pub fn quoted(word: &(impl AsRef<OsStr> + ?Sized)) -> String {
+    let text = word.as_ref().to_string_lossy();
+    // Only a word with NUL has no quoted form, and no command can take such a word.
+    shlex::try_quote(&text).map_or_else(|_| format!("{text:?}"), Cow::into_owned)
 }
 
 /// Returns the name under which a file or directory is built before it is renamed to `path`.

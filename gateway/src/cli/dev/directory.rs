@@ -7,8 +7,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use lockd_runtime::files;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
+use toml_edit::{DocumentMut, Item};
 
 const DIRECTORY: &str = ".lockd-dev";
 const STATE: &str = ".lockd-dev/state.json";
@@ -54,20 +56,34 @@ impl State {
 
     /// Saves this state, and makes `client_config` the default configuration of clients.
     pub(super) fn publish(&self, client_config: &Path) -> io::Result<()> {
-        let mut text = fs::read_to_string(client_config)?;
-        // The copy is in another directory, so it needs absolute paths.
-        let quoted = |path: &Path| serde_json::to_string(path);
-        for entry in fs::read_dir(client_config.with_file_name(""))? {
-            let entry = entry?;
-            text = text.replace(
-                &quoted(entry.file_name().as_ref())?,
-                &quoted(&entry.path())?,
-            );
-        }
+        let text = with_absolute_paths(&files::read(client_config)?, client_config)?;
         fs::write(CLIENT_CONFIG, text)?;
         symlink(CLIENT_CONFIG, CLIENT_LINK)?;
         fs::write(STATE, serde_json::to_vec(self)?)
     }
+}
+
+/// Rewrites the `text` of the client configuration `file`, so that a copy works in any directory.
+fn with_absolute_paths(text: &str, file: &Path) -> io::Result<String> {
+    let mut document: DocumentMut = text.parse().map_err(io::Error::other)?;
+    let resolve = |item: Option<&mut Item>| {
+        if let Some(item) = item
+            && let Some(name) = item.as_str()
+        {
+            let path = file.with_file_name("").join(name);
+            *item = toml_edit::value(path.to_string_lossy().as_ref());
+        }
+    };
+    for key in ["ca", "certificate", "key"] {
+        resolve(document.get_mut(key));
+    }
+    let prefixes = document
+        .get_mut("prefix")
+        .and_then(Item::as_array_of_tables_mut);
+    for table in prefixes.into_iter().flat_map(|tables| tables.iter_mut()) {
+        resolve(table.get_mut("client_config"));
+    }
+    Ok(document.to_string())
 }
 
 /// Creates the directory, and returns the log. The gateway counts as running while that is open.
@@ -104,4 +120,19 @@ pub(super) fn remove() -> io::Result<()> {
 
 pub(super) fn is_in_use() -> bool {
     File::open(LOG).is_ok_and(|log| flock(&log, FlockOperation::NonBlockingLockShared).is_err())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copied_configuration_names_the_same_files() {
+        let text = "ca = 'ca.pem'\ncertificate = \"/etc/cert.pem\"\nkey = \"keys/own.pem\"\n";
+        let copy = with_absolute_paths(text, Path::new("/a \"b\"\u{7f}/client.toml")).unwrap();
+        let value = |key| files::value_of(&copy, key).unwrap();
+        assert_eq!(value("ca"), "/a \"b\"\u{7f}/ca.pem");
+        assert_eq!(value("certificate"), "/etc/cert.pem");
+        assert_eq!(value("key"), "/a \"b\"\u{7f}/keys/own.pem");
+    }
 }

@@ -3,7 +3,7 @@
 use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
-use super::{decode, redact};
+use super::redact;
 
 /// The certificates of a PEM file, in its order.
 ///
@@ -68,11 +68,10 @@ fn damaged(error: &Error) -> String {
 
 /// Decodes a PEM file's text, and trims the whitespace that editors and mail programs add to lines.
 pub(super) fn plain(pem: &[u8]) -> Result<String, String> {
-    // Fall back to lossy decoding, because certificate bundles may contain old comments in any
-    // encoding.
-    let text = decode(pem.to_vec());
-    let text = text.unwrap_or_else(|_| String::from_utf8_lossy(pem).into_owned());
-    if text.contains('\0') || (text.contains('\u{fffd}') && !text.contains("-----BEGIN ")) {
+    // Ignore invalid bytes, because certificate bundles may contain old comments in any encoding.
+    let (text, _, _) = encoding_rs::UTF_8.decode(pem);
+    // DER contains NUL. So does UTF-16 that was appended to UTF-8, whose sections would be skipped.
+    if text.contains('\0') {
         let error = "is not PEM, which is text that begins with -----BEGIN: `openssl x509`, `pkey` \
                      and `pkcs12` convert other formats";
         return Err(error.to_owned());
@@ -130,6 +129,13 @@ mod tests {
         let binary = certificates(b"0\x82\x01\x0a\x00\xff").expect_err("DER");
         assert!(binary.contains("openssl"), "{binary}");
         assert!(private_key(KEY.as_bytes()).is_ok());
+    }
+
+    #[test]
+    fn a_section_in_another_encoding_is_not_skipped() {
+        let wide = CERTIFICATE.encode_utf16().flat_map(u16::to_le_bytes);
+        let mixed = Vec::from_iter(CERTIFICATE.bytes().chain(wide));
+        assert!(certificates(&mixed).is_err_and(|error| error.contains("is not PEM")));
     }
 
     #[test]

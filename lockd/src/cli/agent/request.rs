@@ -76,11 +76,8 @@ impl<'de> Deserialize<'de> for Span {
 
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Span, E> {
                 let span = lockd_runtime::durations::parse(text);
-                span.map(Span).map_err(|error| {
-                    E::custom(format!(
-                        "{text:?} is not a duration such as \"5s\": {error}"
-                    ))
-                })
+                span.map(Span)
+                    .map_err(|error| E::custom(format!("{text:?} is not a duration: {error}")))
             }
         }
         from.deserialize_str(Text)
@@ -213,7 +210,10 @@ impl Wanted {
     }
 
     fn parse(body: &[u8]) -> Result<Wanted, Refusal> {
-        let json = &mut serde_json::Deserializer::from_slice(body);
+        // The body may come from a file that an editor on Windows has saved.
+        let body = lockd_runtime::files::decode(body);
+        let body = body.map_err(|problem| Refusal::bad(not_json(&problem)))?;
+        let json = &mut serde_json::Deserializer::from_str(&body);
         let wanted: Wanted = serde_path_to_error::deserialize(&mut *json).map_err(|error| {
             let field = error.path().to_string();
             let error = error.into_inner();
@@ -299,7 +299,7 @@ impl Wanted {
     }
 }
 
-fn not_json(error: &serde_json::Error) -> String {
+fn not_json(error: &impl fmt::Display) -> String {
     format!("the request's body has to be JSON, such as {{\"lock\": \"orders/42\"}}: {error}")
 }
 
@@ -329,10 +329,21 @@ mod tests {
     }
 
     #[test]
+    fn a_body_may_begin_with_a_byte_order_mark() {
+        let text = "\u{feff}{\"lock\": \"a\"}";
+        let wide = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        for body in [text.as_bytes(), &wide] {
+            let lock = Wanted::parse(body).ok().and_then(|wanted| wanted.lock);
+            assert_eq!(lock.as_deref(), Some("a"));
+        }
+    }
+
+    #[test]
     fn invalid_request_error_names_the_problem() {
         for (text, named) in [
             ("", "{\"lock\": \"orders/42\"}"),
             ("{}", "`lock`"),
+            (r#"{"lock": "a", "wait": "1M"}"#, "M is ambiguous"),
             (r#"{"lock": "a", "locks": ["b"]}"#, "several `locks`"),
             (r#"{"lock": "a", "wiat": "1s"}"#, "wiat"),
             (
