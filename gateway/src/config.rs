@@ -468,8 +468,9 @@ impl Raw {
         }
         let time = |field: &str, text: Option<String>, default| match text {
             None => Ok(default),
-            Some(text) => lockd_runtime::durations::parse(&text)
-                .or_else(|error| wrong(field, format!("{error}; write for example \"30s\""))),
+            Some(text) => {
+                lockd_runtime::durations::parse(&text).or_else(|error| wrong(field, error))
+            }
         };
         let mut timeouts = Vec::new();
         let mut login_time = |key: &'static str, text: Option<String>, default| {
@@ -545,7 +546,8 @@ fn sweep_interval(text: Option<&str>) -> Result<Option<Duration>, Wrong> {
     };
     match interval {
         Ok(interval) if interval >= SWEEP_INTERVAL_MIN => Ok(Some(interval)),
-        _ => wrong(
+        Err(error) => wrong("sweep_interval", format!("{error}, or \"off\"")),
+        Ok(_) => wrong(
             "sweep_interval",
             format!("write \"off\", or at least {SWEEP_INTERVAL_MIN:?}, for example \"5m\""),
         ),

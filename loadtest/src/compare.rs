@@ -97,7 +97,7 @@ pub struct CompareArgs {
     /// warm after at least 60 s, once their rate has stopped rising; otherwise the result has a
     /// warning.
     #[arg(long, value_name = "DURATION", default_value = "5m",
-          value_parser = lockd_runtime::durations::parse_unambiguous,
+          value_parser = lockd_runtime::durations::parse,
           conflicts_with_all = ["accident", "failover", "takeover"])]
     pub jvm_warmup_max: Duration,
     /// How long to hold each lock.

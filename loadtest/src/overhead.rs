@@ -66,7 +66,7 @@ pub struct OverheadArgs {
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
 
 fn flush_delay(text: &str) -> Result<Duration, String> {
-    let delay = lockd_runtime::durations::parse(text).map_err(|error| error.to_string())?;
+    let delay = lockd_runtime::durations::parse(text)?;
     match delay <= FLUSH_DELAY_MAX {
         true => Ok(delay),
         false => Err("give at most 100ms, the limit of PostgreSQL's commit_delay".to_owned()),

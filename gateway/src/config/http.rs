@@ -167,7 +167,7 @@ fn duration(field: &str, text: &str) -> Result<Duration, Wrong> {
     match lockd_runtime::durations::parse(text) {
         Ok(time) if !time.is_zero() => Ok(time),
         Ok(_) => SECTION.wrong(field, "must be longer than zero"),
-        Err(error) => SECTION.wrong(field, format!("{error}; write for example \"30s\"")),
+        Err(error) => SECTION.wrong(field, error),
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) fn timeout(
         (None, None) => STALL_TIMEOUT_DEFAULT,
         (None, Some((key, _))) => return Ok((Duration::ZERO, Some(*key))),
         (Some("off"), _) => Duration::ZERO,
-        (Some(text), _) => lockd_runtime::durations::parse_unambiguous(text)
+        (Some(text), _) => lockd_runtime::durations::parse(text)
             .or_else(|error| wrong(KEY, format!("{error}, or \"off\"")))?,
     };
     let too_short = timeouts

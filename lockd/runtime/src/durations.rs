@@ -10,23 +10,17 @@ const DURATION_MAX: Duration = Duration::from_secs(10_000 * 31_557_600);
 /// Parses a duration, which can safely be added to the current time.
 ///
 /// # Errors
-/// If the text is no duration, or its seconds do not fit into 64 bits.
-pub fn parse(text: &str) -> Result<Duration, DurationError> {
-    check_sum(text)?;
-    humantime::parse_duration(text).map(|duration| duration.min(DURATION_MAX))
-}
-
-/// Like [`parse`], but refuses the unit `M`. It means months, and people write it for minutes.
-/// Flags that were released with that unit must keep [`parse`].
-///
-/// # Errors
-/// A message with an example, if the text is no duration or has that unit.
-pub fn parse_unambiguous(text: &str) -> Result<Duration, String> {
+/// A message with the remedy, if the text is no duration or has the unit `M`. That unit means
+/// months in `humantime`, and people write it for minutes.
+pub fn parse(text: &str) -> Result<Duration, String> {
     let mut units = text.split(|c: char| !c.is_alphabetic());
     if units.any(|unit| unit == "M") {
         return Err("the unit M is ambiguous: write `m` for minutes, or `months`".into());
     }
-    parse(text).map_err(|error| format!("{error}; write a time such as 5m, 2h or 1d"))
+    match check_sum(text).and_then(|()| humantime::parse_duration(text)) {
+        Ok(duration) => Ok(duration.min(DURATION_MAX)),
+        Err(error) => Err(format!("{error}; write a time such as 30s, 5m or 1d")),
+    }
 }
 
 /// Adds the terms up one by one, because `humantime` panics if their sum is exactly 2^64 seconds.
@@ -42,5 +36,20 @@ fn check_sum(mut text: &str) -> Result<(), DurationError> {
             Err(_) => return Ok(()),
         }
         text = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_unit_capital_m_is_ambiguous() {
+        for text in ["1M", "1 M", "1h30M", "1.5M 2s"] {
+            let error = parse(text).expect_err(text);
+            assert!(error.contains("ambiguous"), "{text}: {error}");
+        }
+        assert_eq!(parse("1m"), Ok(Duration::from_secs(60)));
+        assert_eq!(parse("1month"), Ok(Duration::from_secs(2_630_016)));
     }
 }

@@ -45,6 +45,11 @@ struct RenewArgs {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let Command::Renew(args) = &args.command;
+    if args.valid_for.is_some_and(|span| span.as_secs() == 0) {
+        return Err(Failure::usage(
+            "--valid-for: the certificates would expire at once; give a time such as 90d",
+        ));
+    }
     let until = args.valid_for.map(|span| {
         let until = SystemTime::now().checked_add(span);
         let until = until.filter(|until| *until <= UNIX_EPOCH + LAST_DATE);
@@ -71,10 +76,31 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             renewed.path.display()
         ));
     }
+    let end = match until.zip(args.valid_for) {
+        Some((until, span)) => {
+            let until = humantime::format_rfc3339_seconds(until);
+            format!("{until}, in {}", in_words(span))
+        }
+        None => "never".to_owned(),
+    };
+    text.push_str(&format!("they expire:   {end}\n"));
     text.push_str(
         "now:           copy each certificate over the old one on its machine; servers reload it \
          by themselves\n",
     );
     output::print(&text)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Rounds a time down, and spells its unit out, so that nobody takes minutes for months.
+fn in_words(span: Duration) -> String {
+    let units = [(86_400, "days"), (3600, "hours"), (60, "minutes")];
+    let unit = units
+        .into_iter()
+        .find(|(seconds, _)| span.as_secs() >= 2 * seconds);
+    match (span.as_secs(), unit) {
+        (total, Some((seconds, name))) => format!("{} {name}", total / seconds),
+        (1, None) => "1 second".to_owned(),
+        (total, None) => format!("{total} seconds"),
+    }
 }

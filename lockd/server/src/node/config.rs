@@ -140,7 +140,7 @@ impl ScrubConfig {
     fn check(&self) -> Result<Duration, String> {
         let text = |time| humantime::format_duration(time).to_string();
         let every = lockd_runtime::durations::parse(&self.every)
-            .map_err(|error| format!("`every`: {error}; write a time like `24h`"))?;
+            .map_err(|error| format!("`every`: {error}"))?;
         if !(SCRUB_EVERY_MIN..=SCRUB_EVERY_MAX).contains(&every) {
             let (min, max) = (text(SCRUB_EVERY_MIN), text(SCRUB_EVERY_MAX));
             return Err(format!("`every` must be from {min} to {max}"));

@@ -65,7 +65,7 @@ pub(in crate::cli) struct Args {
     /// How long the lock stays held after its last renewal, if this process dies or is cut off from
     /// the cell. By default 2m, but a killed lockd then frees the lock as soon as the command's
     /// processes are dead
-    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
     ttl: Option<Duration>,
     #[command(flatten)]
     job: CommandArgs,

@@ -7,7 +7,7 @@ use lockd_client::protocol::NodeId;
 use lockd_client::protocol::client::{MemberChange, ReconfigureRefusal, Status};
 use lockd_client::{Client, NodeAccess, QueryError, ReconfigureError, nodes_line};
 use lockd_protocol::HostPort;
-use lockd_runtime::logging;
+use lockd_runtime::{durations, logging};
 
 use super::PATIENCE;
 use crate::cli::config::ConfigArgs;
@@ -75,7 +75,7 @@ pub(super) struct MoveArgs {
 #[derive(Debug, clap::Args)]
 struct CommonArgs {
     /// How long to wait for the change of membership to take effect
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = durations::parse)]
     timeout: Duration,
     /// How many nodes it will take to elect a leader, with --accept-quorum; majorities if not given
     #[arg(long, value_name = "N", requires = "accept_quorum")]
@@ -89,10 +89,6 @@ struct CommonArgs {
     force: bool,
     #[command(flatten)]
     config: ConfigArgs,
-}
-
-fn duration(text: &str) -> Result<Duration, humantime::DurationError> {
-    lockd_runtime::durations::parse(text)
 }
 
 pub(super) fn add(args: &AddArgs) -> Result<ExitCode, Failure> {

@@ -106,6 +106,23 @@ fn expired_node_rejoins_with_a_renewed_certificate() {
 }
 
 #[test]
+fn renewal_says_when_the_certificates_expire() {
+    let nodes = Nodes::new();
+    for (flags, end) in [
+        (&["--valid-for", "12m"][..], "Z, in 12 minutes\n"),
+        (&["--valid-for", "12months"], "Z, in 365 days\n"),
+        (&[], "they expire:   never\n"),
+    ] {
+        let said = cert_renew(&nodes, flags);
+        assert!(said.out.contains(end), "{}{}", said.out, said.err);
+    }
+    for (time, problem) in [("12M", "ambiguous"), ("0s", "expire at once")] {
+        let said = cert_renew(&nodes, &["--valid-for", time]);
+        assert!(said.one_line(2).contains(problem), "{}", said.err);
+    }
+}
+
+#[test]
 fn certificate_beyond_the_last_date_is_refused() {
     let nodes = Nodes::new();
     let refused = cert_renew(&nodes, &["--valid-for", "9999y"]);

@@ -27,15 +27,15 @@ pub(super) struct ScheduleArgs {
     timezone: Option<TimeZone>,
     /// Report the job as overdue if no run has started this long after a time of --cron; by default
     /// 10m
-    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
     #[arg(conflicts_with = "every")]
     late: Option<Duration>,
     /// Instead of --cron: the schedule's shortest interval, such as 5m or 1d; at least a minute
-    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
     every: Option<Duration>,
     /// With --every: report the job as overdue if no run starts for this long; by default --every
     /// plus a tenth, and at least ten minutes more
-    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
     overdue_after: Option<Duration>,
 }
 
