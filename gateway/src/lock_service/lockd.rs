@@ -11,6 +11,7 @@ use lockd_client::{Cells, Client, LockGuard, QueryError, Wait};
 use lockd_protocol::client::Refusal::NoRight;
 use lockd_protocol::limits::{PAGE_ITEMS_MAX, TOKEN_END};
 use lockd_protocol::types::{LockName, Mode, Token};
+use lockd_runtime::os::host_name;
 use lockd_runtime::reload::Reloads;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
@@ -154,7 +155,7 @@ impl Cell for LockdCell {
             let session = client
                 .session()
                 .ttl(ACTIVE_TTL)
-                .description("gateway, active");
+                .description(format!("gateway, active on {}", host_name()));
             let session = session.open().await.map_err(failed)?;
             let guard = session.lock(lock).without_ticket().acquire().await;
             let guard = guard.map_err(failed)?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use lockd_protocol::CellMap;
 use lockd_protocol::client::{About, InvalidAbout, Labels};
 use lockd_protocol::limits::{TTL_MAX_MS, TTL_MIN_MS};
+use lockd_runtime::os::host_name;
 use tokio::sync::oneshot;
 use tracing::{Instrument as _, field};
 
@@ -215,8 +216,8 @@ fn default_description() -> String {
     let program = std::env::current_exe().ok();
     let name = program.as_deref().and_then(Path::file_name);
     let name = name.and_then(|name| name.to_str()).unwrap_or("client");
-    let short: String = name.chars().filter(|c| !c.is_control()).take(60).collect();
-    format!("{short}[{}]", std::process::id())
+    let short: String = name.chars().filter(|c| !c.is_control()).take(40).collect();
+    format!("{short}[{}] on {}", std::process::id(), host_name())
 }
 
 pub(crate) fn invalid(field: &'static str, problem: String) -> ConnectError {
@@ -238,7 +239,8 @@ mod tests {
         let settings = SessionChoice::new().settle().unwrap();
         assert_eq!(settings.ttl, TTL_DEFAULT);
         assert!(settings.keepalive < TTL_DEFAULT / 2);
-        assert!(!settings.about.description.is_empty());
+        let place = format!("[{}] on {}", std::process::id(), host_name());
+        assert!(settings.about.description.ends_with(&place));
     }
 
     #[test]

@@ -5,6 +5,23 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+/// The maximum length of a host name on Linux.
+const HOST_NAME_BYTES_MAX: usize = 64;
+
+/// Returns this machine's name: at most 64 bytes, without control characters.
+#[must_use]
+pub fn host_name() -> String {
+    let system = rustix::system::uname();
+    let mut name = system
+        .nodename()
+        .to_string_lossy()
+        .replace(char::is_control, "");
+    while name.len() > HOST_NAME_BYTES_MAX {
+        name.pop();
+    }
+    name
+}
+
 /// Reads the clock that keeps running while the machine sleeps: `CLOCK_BOOTTIME` on Linux, which a
 /// time daemon may slew, and `CLOCK_MONOTONIC_RAW` on macOS.
 #[must_use]

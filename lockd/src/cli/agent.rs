@@ -324,7 +324,8 @@ impl Agent {
 }
 
 fn description() -> String {
-    format!("{DESCRIPTION_PREFIX}{}]", std::process::id())
+    let (pid, host) = (std::process::id(), lockd_runtime::os::host_name());
+    format!("{DESCRIPTION_PREFIX}{pid}] on {host}")
 }
 
 async fn listen(address: &Address) -> Result<(Listener, Address), Failure> {

@@ -1,15 +1,17 @@
 //! `lockd who`: the holders of one lock, and its queue.
 
+use std::collections::HashMap;
 use std::process::ExitCode;
 
 use lockd_client::Mode;
-use lockd_client::protocol::client::{HolderSummary, LockDetail};
+use lockd_client::protocol::SessionId;
+use lockd_client::protocol::client::{HolderSummary, Labels, LockDetail};
 use serde_json::{Value, json};
 
 use super::config::About;
 use super::exit::{self, Failure};
 use super::output::{self, Table};
-use super::reading::{self, ReadingArgs, age_to_text};
+use super::reading::{self, Reader, ReadingArgs, age_to_text};
 use super::watch::metadata_to_json;
 use super::{labels, ls, run_async};
 
@@ -32,11 +34,15 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let (detail, as_of) = run_async(async {
+    let (detail, addresses, as_of) = run_async(async {
         let reader = args.reading.reader(About::Lock(&args.name)).await?;
         let page = args.limit.map(|limit| (args.skip, limit));
         let detail = reader.who(&args.name, page).await?;
-        Ok((detail, reader.as_of().await))
+        let addresses = match detail.as_ref().filter(|_| args.wide) {
+            Some(detail) => addresses(&reader, &detail.holders).await,
+            None => HashMap::new(),
+        };
+        Ok((detail, addresses, reader.as_of().await))
     })?;
     let Some(detail) = detail else {
         let so_far = as_of.map_or_else(String::new, |stale| {
@@ -55,17 +61,41 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
         output::print_json(&value)?;
     } else {
-        output::print(&(to_text(&detail, args.skip, args.wide) + &reading::note(as_of)))?;
+        output::print(&(to_text(&detail, &addresses, args) + &reading::note(as_of)))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn to_text(detail: &LockDetail, skipped: u32, wide: bool) -> String {
+/// Returns the holders' addresses, because a program's own description may not name its machine.
+/// Returns none if this identity may not list sessions.
+async fn addresses(reader: &Reader, holders: &[HolderSummary]) -> HashMap<SessionId, String> {
+    let Some(first) = holders.iter().map(|holder| holder.session).min() else {
+        return HashMap::new();
+    };
+    let after = first.0.checked_sub(1).map(SessionId);
+    let limit = (holders.len() == 1).then_some(1);
+    let page = reader.sessions(&Labels::new(), after, limit).await;
+    let sessions = page.into_iter().flat_map(|page| page.items);
+    sessions
+        .filter_map(|it| Some((it.session, it.address?)))
+        .collect()
+}
+
+fn to_text(detail: &LockDetail, addresses: &HashMap<SessionId, String>, args: &Args) -> String {
+    let (skipped, wide) = (args.skip, args.wide);
     let table = match wide {
-        true => to_wide_table(detail, skipped),
+        true => to_wide_table(detail, addresses, skipped),
         false => to_table(detail, skipped),
     };
-    let mut text = table.render_for(wide);
+    let table = table.render_for(wide);
+    let mut text = table.clone();
+    // A description ends with the holder's machine, which a truncated line lacks.
+    for (line, holder) in table.lines().skip(1).zip(&detail.holders) {
+        let (session, description) = (holder.session, &holder.about.description);
+        if !line.contains(description.trim_end()) {
+            text.push_str(&format!("session {session}: {description}\n"));
+        }
+    }
     for holder in detail.holders.iter().filter(|_| !wide) {
         if let Some(metadata) = &holder.metadata {
             let (session, metadata) = (holder.session, metadata.value.to_text());
@@ -132,11 +162,16 @@ fn to_table(detail: &LockDetail, skipped: u32) -> Table {
     table
 }
 
-fn to_wide_table(detail: &LockDetail, skipped: u32) -> Table {
+fn to_wide_table(
+    detail: &LockDetail,
+    addresses: &HashMap<SessionId, String>,
+    skipped: u32,
+) -> Table {
     let mut table = Table::new([
         "",
         "SESSION",
         "IDENTITY",
+        "ADDRESS",
         "DESCRIPTION",
         "LABELS",
         "OWNER",
@@ -151,6 +186,7 @@ fn to_wide_table(detail: &LockDetail, skipped: u32) -> Table {
             "holder".to_owned(),
             holder.session.to_string(),
             holder.identity.clone(),
+            addresses.get(&holder.session).cloned().unwrap_or_default(),
             holder.about.description.clone(),
             labels::to_text(&holder.about.labels),
             ls::text(holder.owner.as_ref()),
@@ -165,6 +201,7 @@ fn to_wide_table(detail: &LockDetail, skipped: u32) -> Table {
             format!("waiter {at}"),
             waiter.session.to_string(),
             waiter.identity.clone(),
+            String::new(),
             waiter.about.description.clone(),
             labels::to_text(&waiter.about.labels),
             ls::text(waiter.owner.as_ref()),

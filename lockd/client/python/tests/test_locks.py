@@ -171,7 +171,7 @@ def test_operators_see_what_a_client_says_of_itself(
             sessions = cell.operate("sessions", "--json")
     assert "nightly import" in sessions
     assert "billing" in sessions
-    assert f"pytest[{os.getpid()}]" in sessions
+    assert f"pytest[{os.getpid()}] on {socket.gethostname()}" in sessions
     assert f"python[{os.getpid()}]" in sessions
 
 

@@ -37,9 +37,15 @@ fn listings_show_identity_labels_owner_and_age() {
         table.contains("host=a,team=billing") && table.contains("night"),
         "{table}"
     );
+    assert!(table.contains(" 127.0.0.1:"), "{table}");
+    let machine = format!("] on {}", lockd_runtime::os::host_name());
+    let narrow = cell.run(&["who", "jobs/1"]).out;
+    assert!(narrow.contains(&machine), "{narrow}");
     for listing in [&["who", "jobs/1"][..], &["sessions"], &["status"]] {
         let table = cell.run(listing).out;
-        let widest = table.lines().map(|line| line.chars().count()).max();
+        // `who` repeats a truncated description in full below its table.
+        let rows = table.lines().filter(|line| !line.starts_with("session "));
+        let widest = rows.map(|line| line.chars().count()).max();
         assert!(widest <= Some(80), "{table}");
     }
 

@@ -44,7 +44,7 @@ class Settings(TypedDict, total=False):
     # How long the session, and with it each lock, outlives a client that has died: 10 unless set.
     # A program that merely hangs keeps its locks, unless they have `at_most`.
     ttl: float | timedelta
-    # Describes the session to operators: the program's name and process id unless set.
+    # Describes the session to operators: the program, its process id and its host unless set.
     description: str
     # Labels by which operators can filter sessions.
     labels: Mapping[str, str]

@@ -149,7 +149,8 @@ def _program() -> str:
     path = Path(sys.argv[0] if sys.argv else "")
     # `python -m` runs a package's `__main__.py`, so use the package's name in that case.
     name = path.parent.name if path.name == "__main__.py" else path.name
-    return f"{name[:60] or 'python'}[{os.getpid()}]"
+    host = "".join(filter(str.isprintable, os.uname().nodename))
+    return f"{name[:40] or 'python'}[{os.getpid()}] on {host[:64]}"
 
 
 os.register_at_fork(

@@ -272,7 +272,7 @@ public final class Lockd implements AutoCloseable {
     private Path config;
     private long ttl = 10_000;
     private long timeout = 10_000;
-    private String description = "";
+    private String description = ThisProcess.describe();
     private boolean connectsInBackground;
     private Resolver.Lookup lookup = InetAddress::getAllByName;
 
