@@ -57,6 +57,7 @@ pub struct ClientBuilder {
     open_session: bool,
     connects_in_background: bool,
     expires_lost_sessions: bool,
+    on_short_ttl: Option<fn(&ConnectError)>,
     place: TaskRunner,
 }
 
@@ -78,6 +79,7 @@ impl ClientBuilder {
             open_session: true,
             connects_in_background: false,
             expires_lost_sessions: true,
+            on_short_ttl: None,
             place: TaskRunner::Real(Background::default()),
         }
     }
@@ -137,7 +139,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Describes this client to operators: the program's name and process id unless set.
+    /// Describes this client to operators: the program, its process id and its host unless set.
     pub fn description(mut self, description: impl Into<String>) -> ClientBuilder {
         self.session.description = Some(description.into());
         self
@@ -191,6 +193,14 @@ impl ClientBuilder {
     #[doc(hidden)]
     pub fn leave_lost_sessions(mut self) -> ClientBuilder {
         self.expires_lost_sessions = false;
+        self
+    }
+
+    /// Calls `report` instead of logging a warning, when the client finds that its TTL is too short
+    /// for the round trip. For lockd's own commands, which print no log.
+    #[doc(hidden)]
+    pub fn on_short_ttl(mut self, report: fn(&ConnectError)) -> ClientBuilder {
+        self.on_short_ttl = Some(report);
         self
     }
 
@@ -270,6 +280,7 @@ impl ClientBuilder {
         let seen = dial_history.clone();
         let file = self.cells.as_ref().and_then(|cells| cells.file_of(cell));
         let expires_lost_sessions = self.expires_lost_sessions;
+        let on_short_ttl = self.on_short_ttl;
         let is_unattended = self.connects_in_background && self.open_session;
         let opening = async move {
             let dialer = place.dialer(&config, transport)?.with_dial_history(seen);
@@ -281,6 +292,7 @@ impl ClientBuilder {
                 false => None,
             };
             let mut task = Task::new(receiver, clock, dialer, endpoints, within);
+            task.report_short_ttl(on_short_ttl);
             if is_unattended {
                 task.warn_unless_connected(within);
             }

@@ -9,6 +9,7 @@ use lockd_runtime::resolver::Resolver;
 
 use crate::dial_error::{DialError, by_reason};
 use crate::error::{AcquireError, ConnectError, LostReason, QueryError};
+use crate::short_ttl::MissedAnswer;
 
 /// Maximum number of node addresses whose failures are recorded; more than a client ever tries.
 const ADDRESSES_MAX: usize = 64;
@@ -29,6 +30,20 @@ struct Seen {
     refusal: Option<CertificateRefusal>,
     /// Whether this client's refusal of a node's certificate is recorded in `refusal` too.
     reports_untrusted_nodes: bool,
+    /// Whether a connection was given up because a session has missed an answer.
+    has_missed_answer: bool,
+}
+
+impl Seen {
+    fn short_ttl(&self) -> Option<ConnectError> {
+        self.failed.iter().find_map(|(address, it)| match it {
+            Attempt::TtlTooShort(reason) => Some(ConnectError::TtlTooShort {
+                address: address.clone(),
+                reason: reason.clone(),
+            }),
+            _ => None,
+        })
+    }
 }
 
 #[derive(Debug)]
@@ -38,13 +53,17 @@ enum Attempt {
     Failed(String),
     /// The node refused the connection at a limit, which the text names.
     TooMany(String),
+    /// The round trip to the node is too long for a session's TTL. The text names both.
+    TtlTooShort(String),
 }
 
 impl Attempt {
     fn reason(&self, address: &str) -> String {
         match self {
             Attempt::Pending(no_answer) => Resolver::system().explain_silence(address, no_answer),
-            Attempt::Failed(reason) | Attempt::TooMany(reason) => reason.clone(),
+            Attempt::Failed(reason) | Attempt::TooMany(reason) | Attempt::TtlTooShort(reason) => {
+                reason.clone()
+            }
         }
     }
 }
@@ -116,6 +135,24 @@ impl DialHistory {
         });
     }
 
+    /// Records that the connection to `address` is given up because a session has missed an answer.
+    /// Returns an error to report if this is the first evidence that the TTL is too short.
+    pub(crate) fn answer_missed(
+        &self,
+        address: &str,
+        round_trip: Duration,
+        missed: MissedAnswer,
+    ) -> Option<ConnectError> {
+        let mut seen = self.seen();
+        let is_repeated = std::mem::replace(&mut seen.has_missed_answer, true);
+        let is_known = seen.short_ttl().is_some();
+        seen.failed
+            .retain(|_, it| !matches!(it, Attempt::TtlTooShort(_)));
+        let attempt = Attempt::TtlTooShort(missed.explain(round_trip, is_repeated)?);
+        seen.failed.insert(address.to_owned(), attempt);
+        seen.short_ttl().filter(|_| !is_known)
+    }
+
     /// Turns an acquisition's `Unavailable` or `SessionLost` error into `CertificateRefused`, if
     /// the nodes refuse this client's certificate.
     pub(crate) fn explain_acquire(&self, error: AcquireError) -> AcquireError {
@@ -155,7 +192,10 @@ impl DialHistory {
     /// Records that the node at an address has accepted this client's connection.
     pub(crate) fn welcomed(&self, address: &str) {
         let mut seen = self.seen();
-        seen.failed.remove(address);
+        // A node that is too far away accepts every connection.
+        if !matches!(seen.failed.get(address), Some(Attempt::TtlTooShort(_))) {
+            seen.failed.remove(address);
+        }
         seen.refusal = None;
         seen.reports_untrusted_nodes = false;
     }
@@ -176,7 +216,7 @@ impl DialHistory {
     /// Clears the recorded node failures, because the cell has served this client.
     pub(crate) fn served(&self) {
         let mut seen = self.seen();
-        if !seen.failed.is_empty() || seen.leader.is_some() {
+        if !seen.failed.is_empty() || seen.leader.is_some() || seen.has_missed_answer {
             *seen = Seen::default();
         }
     }
@@ -203,6 +243,9 @@ impl DialHistory {
         if let Some((address, attempt)) = failed.find(|(_, it)| matches!(it, Attempt::TooMany(_))) {
             let (address, reason) = (address.clone(), attempt.reason(address));
             return ConnectError::TooManyConnections { address, reason };
+        }
+        if let Some(error) = seen.short_ttl().filter(|_| !seen.is_leaderless) {
+            return error;
         }
         let leader = seen.leader.as_ref();
         match leader.and_then(|leader| Some((leader, seen.failed.get(leader)?))) {
@@ -291,6 +334,26 @@ mod tests {
         assert!(refusal().is_some_and(|text| text.contains("check `ca`")));
         seen.welcomed("b:1");
         assert_eq!(refusal(), None);
+    }
+
+    #[test]
+    fn a_short_ttl_is_reported_once_and_until_the_evidence_is_gone() {
+        let seen = DialHistory::default();
+        let (ttl, patience) = (Duration::from_secs(1), Duration::from_millis(326));
+        let miss = |millis| {
+            seen.welcomed("a:1");
+            let round_trip = Duration::from_millis(millis);
+            seen.answer_missed("a:1", round_trip, MissedAnswer { ttl, patience })
+        };
+        let is_blamed = || seen.no_leader(WITHIN).to_string().contains("TTL of 1s");
+        assert!(miss(1).is_none() && !is_blamed());
+        assert!(miss(350).is_some() && miss(350).is_none());
+        seen.welcomed("a:1");
+        assert!(is_blamed() && seen.describe().is_some_and(|it| it.contains("TTL of 1s")));
+        assert!(miss(1).is_none() && !is_blamed());
+        assert!(miss(350).is_some());
+        seen.dial_failed("a:1", &DialError::Unreachable("refused".to_owned()));
+        assert!(!is_blamed());
     }
 
     #[test]

@@ -174,6 +174,7 @@ mod query;
 mod routes;
 mod runs;
 mod session_builder;
+mod short_ttl;
 mod source;
 mod task;
 #[cfg(feature = "test-kit")]

@@ -42,6 +42,8 @@ pub(crate) struct Link {
     pub(crate) allows_relay: bool,
     /// The time from dialling the node until its Welcome frame arrived.
     pub(crate) welcome: Duration,
+    /// The time from sending Hello until the node's Welcome frame arrived.
+    pub(crate) round_trip: Duration,
     connection: Connection,
     sender: Sender,
     source: Source,
@@ -144,6 +146,7 @@ impl Link {
             member_address: Arc::default(),
             allows_relay: false,
             welcome: Duration::ZERO,
+            round_trip: Duration::ZERO,
             connection,
             sender,
             source,

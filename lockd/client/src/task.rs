@@ -26,8 +26,10 @@ use crate::clock::Clock;
 use crate::config::ClientConfig;
 use crate::core::{EndpointCore, Silence, Stall, StallStep, Time};
 use crate::dialer::Dialer;
+use crate::error::ConnectError;
 use crate::handle::command::Command;
 use crate::link::{Link, Received};
+use crate::short_ttl::MissedAnswer;
 use abandoned::Abandoned;
 use alarm::Alarm;
 use events::ConnectionLog;
@@ -69,6 +71,7 @@ pub(crate) struct Task {
     watches: Watches,
     abandoned: Abandoned,
     log: ConnectionLog,
+    on_short_ttl: Option<fn(&ConnectError)>,
 }
 
 /// Why a connection is not used any more.
@@ -105,6 +108,7 @@ impl Task {
             watches: Watches::default(),
             abandoned: Abandoned::default(),
             log: ConnectionLog::default(),
+            on_short_ttl: None,
         }
     }
 
@@ -112,6 +116,11 @@ impl Task {
     pub(crate) fn expiring_lost_sessions(mut self, expires: bool) -> Task {
         self.sessions.expires_lost = expires;
         self
+    }
+
+    /// Sets a function that reports a TTL that is too short, in place of the log.
+    pub(crate) fn report_short_ttl(&mut self, report: Option<fn(&ConnectError)>) {
+        self.on_short_ttl = report;
     }
 
     /// Makes the task log a warning if it has not found a leader `within` this time.
@@ -302,8 +311,8 @@ impl Task {
             if self.sessions.out.is_empty() && self.is_finished() {
                 return LinkEnd::Finished;
             }
-            if self.sessions.suspect && !stall.is_silent() {
-                return LinkEnd::Lost("the node does not answer".to_owned());
+            if let Some(missed) = self.sessions.suspect.filter(|_| !stall.is_silent()) {
+                return self.give_up(link, missed);
             }
             let due = self
                 .sessions
@@ -379,6 +388,15 @@ impl Task {
                 }
             }
         }
+    }
+
+    /// Ends the use of a connection on which a session has missed an answer.
+    fn give_up(&self, link: &Link, missed: MissedAnswer) -> LinkEnd {
+        let history = self.dialer.dial_history();
+        if let Some(error) = history.answer_missed(&link.address, link.round_trip, missed) {
+            self.on_short_ttl.unwrap_or(events::short_ttl)(&error);
+        }
+        LinkEnd::Lost("the node does not answer".to_owned())
     }
 
     /// Handles a node's silence. Only data ends it: on a route that is cut in one direction, the

@@ -126,6 +126,13 @@ impl<W> SessionCore<W> {
         self.renewal.lease()
     }
 
+    /// Returns how long the session waits for the answer to Open or to a renewal, before it reports
+    /// [`Output::Suspect`].
+    #[must_use]
+    pub fn patience(&self) -> Duration {
+        self.renewal.lease() / PATIENCE_PART
+    }
+
     /// Returns when the lease ends unless it is renewed, if the session is usable.
     #[must_use]
     pub fn lease_end(&self) -> Option<Time> {
@@ -501,7 +508,7 @@ impl<W> SessionCore<W> {
             Phase::Open { .. } => self.renewal.waiting_since(),
         }?;
         let since = waiting_since.max(connected_at);
-        Some(since.after(self.renewal.lease() / PATIENCE_PART))
+        Some(since.after(self.patience()))
     }
 }
 

@@ -145,6 +145,7 @@ impl From<ConnectError> for Failure {
             ConnectError::Unreachable { .. }
             | ConnectError::Unanswered { .. }
             | ConnectError::TooManyConnections { .. }
+            | ConnectError::TtlTooShort { .. }
             | ConnectError::NoLeader { .. }
             | ConnectError::LeaderUnreachable { .. } => UNREACHABLE,
             ConnectError::Socket(_) | ConnectError::Thread(_) => OTHER,

@@ -3,6 +3,7 @@
 
 mod middlebox;
 mod port;
+mod short_ttl;
 mod site;
 
 use std::fs;

@@ -239,8 +239,7 @@ impl Network {
             let connection = connecting.await.map_err(classify)?;
             let streams = connection.open_bi().await.map_err(classify)?;
             let mut link = Link::over_quic(address, connection, streams);
-            greet(&mut link, self.cell).await?;
-            link.welcome = begun.elapsed();
+            self.exchange_greetings(&mut link, begun).await?;
             Ok(link)
         };
         tokio::select! {
@@ -281,10 +280,17 @@ impl Network {
         let connector = TlsConnector::from(self.identity.for_tcp(allows_relay));
         let stream = connector.connect(name, stream).await;
         let mut link = Link::over_tcp(address, stream.map_err(classify_tcp)?);
-        greet(&mut link, self.cell).await?;
+        self.exchange_greetings(&mut link, begun).await?;
         link.allows_relay = allows_relay;
-        link.welcome = begun.elapsed();
         Ok(link)
+    }
+
+    /// Greets the node on a connection that was dialled at `begun`, and records how long it took.
+    async fn exchange_greetings(&self, link: &mut Link, begun: Instant) -> Result<(), DialError> {
+        let connected = Instant::now();
+        greet(link, self.cell).await?;
+        (link.welcome, link.round_trip) = (begun.elapsed(), connected.elapsed());
+        Ok(())
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {

@@ -186,14 +186,22 @@ pub enum ConnectError {
         /// The node's explanation, which names the limit.
         reason: String,
     },
+    /// The cell's answers take too long for the session's TTL, so no session can stay open.
+    #[error("cannot keep a session at {address}: {reason}")]
+    TtlTooShort {
+        /// Address of the node that the client was connected to.
+        address: String,
+        /// The measured round trip, the TTL, and a TTL that is long enough.
+        reason: String,
+    },
 }
 
 impl ConnectError {
     /// Classifies the error:
     ///
     /// - Retry: `Unreachable`, `Unanswered`, `NoLeader`, `LeaderUnreachable`, `TooManyConnections`,
-    ///   `Socket`, `Thread`, and a [momentary](Refusal::is_momentary) refusal such as
-    ///   `Refused(Busy)`.
+    ///   `TtlTooShort`, `Socket`, `Thread`, and a [momentary](Refusal::is_momentary) refusal such
+    ///   as `Refused(Busy)`.
     /// - Definite: all others.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
@@ -203,6 +211,7 @@ impl ConnectError {
             | ConnectError::NoLeader { .. }
             | ConnectError::LeaderUnreachable { .. }
             | ConnectError::TooManyConnections { .. }
+            | ConnectError::TtlTooShort { .. }
             | ConnectError::Socket(_)
             | ConnectError::Thread(_) => ErrorKind::Retry,
             ConnectError::Refused(refusal) if refusal.is_momentary() => ErrorKind::Retry,

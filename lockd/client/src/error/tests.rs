@@ -94,6 +94,10 @@ fn documentation_lists_the_kinds_of_connection_errors() {
         },
         ConnectError::NoLeader { within: WITHIN },
         ConnectError::Unanswered { within: WITHIN },
+        ConnectError::TtlTooShort {
+            address: address(),
+            reason: problem(),
+        },
         ConnectError::LeaderUnreachable {
             within: WITHIN,
             leader: address(),

@@ -11,7 +11,7 @@ use lockd_protocol::spans::CLIENT_EVENTS;
 
 use crate::core::Time;
 use crate::dial_history::DialHistory;
-use crate::error::LostReason;
+use crate::error::{ConnectError, LostReason};
 use crate::lease::Grant;
 use crate::trace::{Names, bounded};
 
@@ -89,6 +89,11 @@ impl ConnectionLog {
             );
         }
     }
+}
+
+/// Logs that the round trip to the cell is too long for a session's TTL.
+pub(super) fn short_ttl(error: &ConnectError) {
+    tracing::warn!(target: CLIENT_EVENTS, "{error}");
 }
 
 /// Logs the loss of a session. `unreachable` describes the nodes that could not be used.

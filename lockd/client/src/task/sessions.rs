@@ -22,6 +22,7 @@ use crate::handle::command::{
     Command, DowngradeReply, MetadataReply, ReleaseReply, SlotId, Waiter,
 };
 use crate::lease::{Grant, GuardState, Lease};
+use crate::short_ttl::MissedAnswer;
 
 /// The sessions of one connection, and their shared state.
 pub(crate) struct Sessions {
@@ -37,8 +38,8 @@ pub(crate) struct Sessions {
     /// Whether there is a connection to a node that may be the leader.
     up: bool,
     connected: Arc<AtomicBool>,
-    /// True if the connected node has stopped answering.
-    pub(crate) suspect: bool,
+    /// Set if the connected node has not answered a session in time.
+    pub(crate) suspect: Option<MissedAnswer>,
     clock: Clock,
     open_timeout: Duration,
     dial_history: DialHistory,
@@ -56,7 +57,7 @@ impl Sessions {
             out: Vec::new(),
             up: false,
             connected: Arc::new(AtomicBool::new(false)),
-            suspect: false,
+            suspect: None,
             clock,
             open_timeout,
             dial_history,
@@ -80,7 +81,7 @@ impl Sessions {
     /// Tells all sessions that a connection is available.
     pub(crate) fn connection_up(&mut self) {
         self.up = true;
-        self.suspect = false;
+        self.suspect = None;
         self.connected.store(true, Ordering::Relaxed);
         self.expire_lost();
         self.drive_all(|| Input::Connected);
@@ -101,7 +102,7 @@ impl Sessions {
 
     /// Tells all sessions that the silent node has answered.
     pub(crate) fn connection_resumed(&mut self) {
-        self.suspect = false;
+        self.suspect = None;
         self.connected.store(true, Ordering::Relaxed);
         let now = self.clock.now();
         let cores = self
@@ -485,7 +486,7 @@ impl Sessions {
                 } => slot.done(now, waiter, sequence, outcome, tickets),
                 Output::Failed { waiter, ended } => failed(waiter, &ended, self.open_timeout),
                 Output::GrantLost { acquire, reason } => slot.grant_lost(acquire, reason),
-                Output::Suspect => self.suspect = true,
+                Output::Suspect => self.suspect = slot.missed_answer(),
                 Output::Opened { session, deadline } => {
                     let connected = Arc::clone(&self.connected);
                     let lease = slot.lease_length();

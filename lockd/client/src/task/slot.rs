@@ -23,6 +23,7 @@ use crate::guard::LockGuard;
 use crate::handle::Current;
 use crate::handle::command::{Broken, Opener, SessionSettings, Waiter};
 use crate::lease::{Grant, GuardState, HeldLock, Lease};
+use crate::short_ttl::MissedAnswer;
 
 /// Bounds of the delay before a slot that stays open replaces a lost or refused session.
 const REOPEN_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -118,6 +119,12 @@ impl Slot {
     /// Returns how long the client considers the session valid after a renewal.
     pub(crate) fn lease_length(&self) -> Duration {
         self.settings.ttl_millis().client_lease().into()
+    }
+
+    /// Describes the wait of the current session, which has reported a suspect connection.
+    pub(crate) fn missed_answer(&self) -> Option<MissedAnswer> {
+        let (ttl, patience) = (self.settings.ttl, self.core.as_ref()?.patience());
+        Some(MissedAnswer { ttl, patience })
     }
 
     /// Records that the session is open, and notifies the callers that wait for it to open.
