@@ -50,7 +50,7 @@ type Config struct {
 	// It does not limit the wait in a lock's queue. Default: 10 s.
 	Timeout time.Duration
 	// Description and Labels identify the session to operators. The default description is the
-	// program's name and process id.
+	// program, its process id and its host.
 	Description string
 	Labels      map[string]string
 	// Dial opens TCP connections, for example through a proxy. It gets host names unresolved. By
@@ -104,6 +104,7 @@ type Client struct {
 	nodes     []string // the configured addresses
 	members   []string
 	failures  map[string]error // by address, since the last connection
+	shortTTL  string           // explains that the last round trip is too long for the TTL, if it is
 	endSearch context.CancelCauseFunc
 	openedIn  uint64 // the epoch in which session became usable
 	expiries  expiry.Queue
@@ -164,7 +165,10 @@ func (config Config) Connect(ctx context.Context) (*Client, error) {
 
 // complete fills in the defaults and checks the settings.
 func (config *Config) complete() error {
-	program := fmt.Sprintf("%.60s[%d]", filepath.Base(os.Args[0]), os.Getpid())
+	program := fmt.Sprintf("%.40s[%d]", filepath.Base(os.Args[0]), os.Getpid())
+	if host, err := os.Hostname(); err == nil && checkText("the host", host) == nil {
+		program += fmt.Sprintf(" on %.64s", host)
+	}
 	config.Description = cmp.Or(config.Description, program)
 	config.TTL = cmp.Or(config.TTL, defaultTTL)
 	config.Timeout = cmp.Or(config.Timeout, defaultTimeout)

@@ -5,6 +5,7 @@ package lockd
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"time"
 
@@ -14,6 +15,9 @@ import (
 
 // maxUnwrittenBytes bounds the frames that pile up behind the full socket of a silent connection.
 const maxUnwrittenBytes = 4 << 20
+
+// roundTripsPerTTL is the number of round trips in the TTL that the client recommends.
+const roundTripsPerTTL = 7
 
 // serve reads and writes an adopted connection until it ends or is replaced.
 func (c *Client) serve(ctx context.Context, l *link) {
@@ -62,6 +66,7 @@ func (c *Client) adopt(now session.Time, l *link) bool {
 	}
 	c.link, l.sentAt = l, now
 	c.noteConnected()
+	c.noteRoundTrip(l.roundTrip)
 	clear(c.failures)
 	if c.expiries.Connected(); c.session != nil {
 		c.session.Connected(now)
@@ -121,6 +126,21 @@ func (c *Client) disconnect(now session.Time, reason string) {
 func (c *Client) noteConnected() {
 	c.since, c.warnAt = time.Now(), session.Never
 	c.log(slog.LevelInfo, "lockd: connected", "address", c.link.address, "relayed", c.link.relay)
+}
+
+// noteRoundTrip warns once if a renewal would be answered only after the end of its lease. A frozen
+// node is silent too, so only a measured round trip counts as evidence.
+func (c *Client) noteRoundTrip(roundTrip time.Duration) {
+	wasKnown := c.shortTTL != ""
+	if c.shortTTL = ""; roundTrip <= c.config.TTL/2 {
+		return
+	}
+	const text = "a round trip takes %v, which is too long for a TTL of %v; set a TTL of at least %v"
+	enough := (roundTripsPerTTL * roundTrip).Truncate(time.Second) + time.Second
+	c.shortTTL = fmt.Sprintf(text, roundTrip.Round(time.Millisecond), c.config.TTL, enough)
+	if !wasKnown {
+		c.warn("lockd: cannot keep a session", "error", c.shortTTL)
+	}
 }
 
 func (c *Client) noteDisconnected(reason string) {

@@ -81,6 +81,19 @@ func TestErrorTellsASlowLeaderFromNoLeader(t *testing.T) {
 	}
 }
 
+func TestErrorsBlameTheTTLOnlyAfterALongRoundTrip(t *testing.T) {
+	c := &Client{config: Config{TTL: time.Second, Logger: slog.New(slog.DiscardHandler)}}
+	const blame = "600ms, which is too long for a TTL of 1s; set a TTL of at least 5s"
+	for _, roundTrip := range []time.Duration{400, 600, 600, 400} {
+		c.noteRoundTrip(roundTrip * time.Millisecond)
+		for _, err := range []error{c.unavailable(), c.leaseRanOut()} {
+			if strings.Contains(err.Error(), blame) != (roundTrip == 600) {
+				t.Errorf("after %d ms: %v", roundTrip, err)
+			}
+		}
+	}
+}
+
 func TestSilentConnectionCarriesRenewalsAndAnyFrameCancelsTheSearch(t *testing.T) {
 	b := newBench(t)
 	if b.passHours(9); !b.needsSearch() || !bytes.Contains(b.link.out, wire.KeepAlive(7, 1)) {

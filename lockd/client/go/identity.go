@@ -31,6 +31,9 @@ const (
 // keyMaterial matches an identity, or the header or a line of a PEM file.
 var keyMaterial = regexp.MustCompile(`lkid\d\.|-----BEGIN|[A-Za-z0-9+/]{64}`)
 
+// pemMargin matches the indentation and byte order marks that would hide a section of a PEM file.
+var pemMargin = regexp.MustCompile(`(?m)^[ \t\x{feff}]+`)
+
 type identity struct {
 	cell  wire.Cell
 	nodes []string
@@ -155,13 +158,16 @@ func newIdentity(cell wire.Cell, nodes []string, ca, certificate, key []byte) (*
 			return nil, fmt.Errorf("`nodes` has %q: write an address as host:port", redacted(node))
 		}
 	}
+	const format = "UTF-8, with Unix or Windows line ends"
+	plain := func(pem []byte) []byte { return pemMargin.ReplaceAll(pem, nil) }
 	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(ca) {
-		return nil, errors.New("`ca` has no certificate in PEM format")
+	if !roots.AppendCertsFromPEM(plain(ca)) {
+		return nil, errors.New("`ca` has no certificate in PEM format; the file must be " + format)
 	}
-	pair, err := tls.X509KeyPair(certificate, key)
+	pair, err := tls.X509KeyPair(plain(certificate), plain(key))
 	if err != nil {
-		return nil, fmt.Errorf("`certificate` and `key` cannot be used: %w", err)
+		const text = "`certificate` and `key` cannot be used: %w; they must belong together, and be %s"
+		return nil, fmt.Errorf(text, err, format)
 	}
 	digest := sha256.Sum256(fmt.Appendf(nil, "%q %q %q %q", nodes, ca, certificate, key))
 	return &identity{cell: cell, nodes: nodes, digest: digest, tls: &tls.Config{

@@ -33,6 +33,10 @@ func TestMistakesInTheFileAreNamedWithoutSecrets(t *testing.T) {
 		"cell = 1":                                   "`cell` must be a string",
 		"cell = 'a' ca = 'b'":                        "`cell` must be a string",
 		"key = '''\n" + secret + "'''":               "`key` must be a string",
+		"\xff\xfec\x00a\x00 \x00=\x00":               "must be UTF-8",
+		"ca = \u201ca\u201d":                         "straight quotes",
+		"ca =\u00a0'a'":                              "plain spaces",
+		"# old\rca = 'a'\rkey = 'k'\r":               "Windows line ends",
 		secret + "=":                                 "expected key",
 		"ca = 'a'\nca = 'b'":                         "`ca` is given twice",
 		cell + rest:                                  "`ca` is missing",
@@ -68,6 +72,14 @@ func TestMistakesInTheEnvironmentAreNamedWithoutSecrets(t *testing.T) {
 		t.Setenv("LOCKD_CONFIG", test.file)
 		t.Setenv("LOCKD_TRANSPORT", test.transport)
 		expectInvalid(t, Config{}, test.want)
+	}
+}
+
+func TestDefaultDescriptionNamesTheHost(t *testing.T) {
+	var config Config
+	host, _ := os.Hostname()
+	if err := config.complete(); err != nil || !strings.HasSuffix(config.Description, "] on "+host) {
+		t.Fatal(config.Description, err)
 	}
 }
 

@@ -45,6 +45,8 @@ type link struct {
 	done     chan struct{} // closed when the connection is no longer served
 	leader   string        // the address that the cell lists for the node at the far end
 
+	roundTrip time.Duration // of the greeting, without the TLS handshake
+
 	// The fields below are guarded by Client.mu.
 	out       []byte
 	sentAt    session.Time
@@ -123,6 +125,7 @@ func (c *Client) exchangeGreetings(l *link, cell wire.Cell) error {
 		return err
 	}
 	var node uint64
+	sent := time.Now()
 	for welcomed := false; ; {
 		frame, err := c.read(l)
 		switch {
@@ -141,6 +144,7 @@ func (c *Client) exchangeGreetings(l *link, cell wire.Cell) error {
 				l.leader = frame.Addresses[i]
 			}
 		case frame.Tag == wire.Pong && welcomed:
+			l.roundTrip = time.Since(sent)
 			return nil
 		}
 	}

@@ -183,6 +183,9 @@ func (c *Client) unavailable() error {
 	if refusal, conclusive := c.refusal(); conclusive {
 		return refusal
 	}
+	if c.shortTTL != "" {
+		return errorf(ErrUnavailable, "%s%s", c.shortTTL, c.describeFailures())
+	}
 	if c.isConnected() {
 		const text = "no answer within %v, although the leader is connected; the cell may be slow"
 		return errorf(ErrUnavailable, text, c.config.Timeout)
@@ -196,6 +199,9 @@ func (c *Client) unavailable() error {
 func (c *Client) leaseRanOut() error {
 	if refusal, _ := c.refusal(); refusal != nil {
 		return errorf(ErrLost, "its session could not be renewed: %w", refusal)
+	}
+	if c.shortTTL != "" {
+		return errorf(ErrLost, "its session could not be renewed: %s%s", c.shortTTL, c.describeFailures())
 	}
 	return errorf(ErrLost, "its session was not renewed in time, because the process was paused "+
 		"or the cell was unreachable%s", c.describeFailures())

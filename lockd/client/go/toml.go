@@ -11,8 +11,12 @@ import (
 	"strings"
 )
 
+// tomlFormat ends each syntax error, because editors hide these faults.
+const tomlFormat = "; the file must be UTF-8, with straight quotes, plain spaces, and Unix or " +
+	"Windows line ends"
+
 var (
-	tomlToken = regexp.MustCompile(`#.*|"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|[\w-]+|[^ \t\r]`)
+	tomlToken = regexp.MustCompile(`#[^\r\n]*|"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|[\w-]+|[^ \t\r]`)
 	plainKey  = regexp.MustCompile(`^[A-Za-z_-]{1,24}$`)
 
 	errSeveralCells = errors.New("`[[prefix]]` gives some locks to other cells, and the Go " +
@@ -54,7 +58,7 @@ func (p *tomlParser) entry(values map[string][]string) error {
 		return fmt.Errorf("unknown key `%s`: a client.toml has cell, nodes, ca, certificate, "+
 			"key, ticket_keys and transport", key)
 	case !known || table || !p.take("="):
-		return errors.New(`expected key = "value"`)
+		return errors.New(`expected key = "value"` + tomlFormat)
 	case values[key] != nil:
 		return fmt.Errorf("`%s` is given twice", key)
 	}
@@ -64,7 +68,7 @@ func (p *tomlParser) entry(values map[string][]string) error {
 	}
 	values[key] = read()
 	if values[key] == nil || !(len(p.tokens) == 0 || p.atLineEnd()) {
-		return fmt.Errorf("`%s` must be %s", key, expected)
+		return fmt.Errorf("`%s` must be %s%s", key, expected, tomlFormat)
 	}
 	return nil
 }

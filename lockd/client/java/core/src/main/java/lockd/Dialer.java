@@ -34,6 +34,9 @@ final class Dialer {
 
   private static final int LEARNED_MAX = 16;
 
+  /** The number of round trips in the TTL that the client recommends. */
+  private static final int ROUND_TRIPS_PER_TTL = 7;
+
   /** A node that is more epochs behind belongs to a cell that was lost and restored elsewhere. */
   private static final int EPOCHS_BEHIND_MAX = 16;
 
@@ -47,6 +50,9 @@ final class Dialer {
 
   /** The last error of {@link #reload}, which is logged once although each attempt repeats it. */
   private final AtomicReference<String> reloadProblem = new AtomicReference<>();
+
+  /** Explains that the last link's round trip is too long for the TTL. Null if it is not. */
+  private volatile String shortTtl;
 
   private volatile Tls tls;
   private LinkState linkState = LinkState.CLOSED;
@@ -97,9 +103,38 @@ final class Dialer {
     warningDelay = delay;
   }
 
-  /** Records the route of the link that the engine uses from now on. */
-  synchronized void use(Link link) {
+  /**
+   * Records the route of the link that the engine uses from now on. Warns once if that link would
+   * answer a renewal only after the end of its lease.
+   */
+  synchronized void use(Link link, long ttl) {
     previous = link.route();
+    String problem = explainShortTtl(link.roundTripMillis(), ttl);
+    if (problem != null && shortTtl == null) {
+      String text = "the lockd client cannot keep a session: " + problem;
+      threads.execute(() -> Engine.LOG.log(System.Logger.Level.WARNING, text));
+    }
+    shortTtl = problem;
+  }
+
+  /** Returns the cause and its remedy if a round trip is too long for a TTL, or else null. */
+  static String explainShortTtl(long roundTrip, long ttl) {
+    if (roundTrip <= ttl / 2) {
+      return null;
+    }
+    long enough = roundTrip * ROUND_TRIPS_PER_TTL / 1000 + 1;
+    return "a round trip takes "
+        + roundTrip
+        + " ms, which is too long for a TTL of "
+        + ttl
+        + " ms; set a TTL of at least "
+        + enough
+        + " s";
+  }
+
+  /** Describes a TTL that is too short. A frozen node is silent too, so silence is no evidence. */
+  Optional<String> describeShortTtl() {
+    return Optional.ofNullable(shortTtl);
   }
 
   /** Starts or cancels the search. */
@@ -146,14 +181,14 @@ final class Dialer {
     return !answers.isEmpty() && answers.stream().allMatch(Link.Rejected.class::isInstance);
   }
 
-  /** Describes the rejection of this client at a configured address, if there is one. */
-  Optional<String> describeRejection() {
+  /** Describes a known reason why renewals fail: a node's rejection, or a TTL that is too short. */
+  Optional<String> describeObstacle() {
     for (String node : tls.config.nodes()) {
       if (failures.get(node) instanceof Link.Rejected rejected) {
         return Optional.of(rejected.getMessage() + " (at " + node + ")");
       }
     }
-    return Optional.empty();
+    return describeShortTtl();
   }
 
   /** Describes the last failure at each address, for an error message. */

@@ -263,10 +263,12 @@ final class Engine {
       throw new LockdException(Code.REFUSED, "cannot " + action + dialer.describeFailures());
     } else if (left <= 0) {
       String text = "cannot " + action + ": no answer over TCP within " + timeout + " ms";
+      var ttl = dialer.describeShortTtl();
       if (isConnected) {
-        text += ", although the leader is connected; the cell may be slow";
+        text += ", although the leader is connected; " + ttl.orElse("the cell may be slow");
       } else {
-        text += "; `lockd status` shows the state of the nodes" + dialer.describeFailures();
+        text += "; " + ttl.orElse("`lockd status` shows the state of the nodes");
+        text += dialer.describeFailures();
       }
       throw new LockdException(Code.UNAVAILABLE, text);
     }
@@ -320,7 +322,7 @@ final class Engine {
       nonce[i] |= (byte) 0x80;
     }
     nonce[nonce.length - 1] = 1;
-    return new Session(nonce, chosen, this::send, dialer::describeRejection);
+    return new Session(nonce, chosen, this::send, dialer::describeObstacle);
   }
 
   private Frame.Answer queryOnce(String lock, int skipped, int limit, long giveUpAt)
@@ -485,7 +487,7 @@ final class Engine {
     disconnect();
     long now = clock.now();
     silence = new Silence(now, found.roundTripMillis());
-    dialer.use(found);
+    dialer.use(found, settings.ttl());
     link = found;
     // A lost session's Expire goes before its successor's Open.
     lostSessions.connected(now);

@@ -107,7 +107,7 @@ final class Session {
   private final byte[] nonce;
   private final Settings settings;
   private final Consumer<byte[]> output;
-  private final Supplier<Optional<String>> rejection;
+  private final Supplier<Optional<String>> obstacle;
   private final Renewal renewal;
   private final Backoff backoff;
   private final Set<Call> unsent = new LinkedHashSet<>();
@@ -137,17 +137,17 @@ final class Session {
 
   /**
    * Creates a session that passes the payload of each frame to send to {@code output}. If the lease
-   * runs out, {@code rejection} supplies the reason why a node rejects this client, if one does.
+   * runs out, {@code obstacle} supplies the reason why renewals have failed, if it is known.
    */
   Session(
       byte[] nonce,
       Settings settings,
       Consumer<byte[]> output,
-      Supplier<Optional<String>> rejection) {
+      Supplier<Optional<String>> obstacle) {
     this.nonce = nonce;
     this.settings = settings;
     this.output = output;
-    this.rejection = rejection;
+    this.obstacle = obstacle;
     this.renewal = new Renewal(settings.lease(), settings.interval());
     this.backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, Arrays.hashCode(nonce));
   }
@@ -307,7 +307,7 @@ final class Session {
   boolean isAlive(long now) {
     if (now >= deadline()) {
       String text =
-          rejection
+          obstacle
               .get()
               .map(why -> "the session could not be renewed: " + why)
               .orElse(

@@ -34,6 +34,9 @@ final class Tls {
   private static final Pattern REFUSAL =
       Pattern.compile("alert: .*(certificate|_ca|denied|decrypt)");
 
+  /** Matches the indentation and byte order marks that would hide a section of a PEM file. */
+  private static final Pattern MARGIN = Pattern.compile("(?m)^[ \\t\\uFEFF]+");
+
   /** A signature algorithm for each kind of key. */
   private static final Map<String, String> SIGNATURES =
       Map.of("EC", "SHA256withECDSA", "RSA", "SHA256withRSA", "EdDSA", "EdDSA");
@@ -101,14 +104,15 @@ final class Tls {
 
   private static Certificate[] certificates(String field, String pem) {
     try {
-      var in = new ByteArrayInputStream(pem.getBytes(UTF_8));
+      var in = new ByteArrayInputStream(MARGIN.matcher(pem).replaceAll("").getBytes(UTF_8));
       var all = CertificateFactory.getInstance("X.509").generateCertificates(in);
       if (all.isEmpty()) {
         throw new CertificateException();
       }
       return all.toArray(new Certificate[0]);
     } catch (CertificateException e) {
-      throw Config.invalid("`" + field + "` of the configuration has no certificate in PEM form");
+      throw Config.invalid(
+          "`" + field + "` of the configuration has no certificate in PEM form and in UTF-8");
     }
   }
 
@@ -141,7 +145,7 @@ final class Tls {
     } catch (GeneralSecurityException | IllegalArgumentException e) {
       throw Config.invalid(
           "`key` of the configuration must be the certificate's key in PKCS #8 form (`BEGIN PRIVATE"
-              + " KEY`): `openssl pkcs8 -topk8 -nocrypt` converts other forms");
+              + " KEY`) and in UTF-8: `openssl pkcs8 -topk8 -nocrypt` converts other forms");
     }
   }
 }

@@ -20,6 +20,10 @@ final class Toml {
   private static final Pattern ESCAPE = Pattern.compile("\\\\(u\\p{XDigit}{4}|.)");
   private static final Pattern LINE_END = Pattern.compile("[ \t]*(?:#.*)?(?:\r?\n|\\z)");
 
+  /** Ends each syntax error, because editors hide these faults. */
+  private static final String FORMAT =
+      "; the file must be UTF-8, with straight quotes, plain spaces, and Unix or Windows line ends";
+
   /** A value, and its place for error messages. */
   record Value(List<String> strings, boolean isArray, String place) {}
 
@@ -35,7 +39,7 @@ final class Toml {
   }
 
   static Map<String, Value> parse(String file, String text) {
-    return new Toml(file, text).table();
+    return new Toml(file, text.replaceFirst("^\\uFEFF", "")).table();
   }
 
   private Map<String, Value> table() {
@@ -43,12 +47,12 @@ final class Toml {
     while (take(BLANK) && at < text.length()) {
       String place = place();
       expect(!take(PREFIX), Config.SEVERAL_CELLS);
-      expect(take(KEY), "expected `key = value`, as in the file that `lockd client add` makes");
+      expect(take(KEY), "expected `key = value`" + FORMAT);
       String key = matcher.group(2);
       expect(!table.containsKey(key), "`" + key + "` is set twice");
       boolean isArray = take('[');
       table.put(key, new Value(isArray ? array() : List.of(string()), isArray, place));
-      expect(take(LINE_END), "expected the end of the line; multi-line strings are not supported");
+      expect(take(LINE_END), "expected one value on one line" + FORMAT);
     }
     return table;
   }
@@ -58,7 +62,7 @@ final class Toml {
     while (take(BLANK) && !take(']')) {
       strings.add(string());
       take(BLANK);
-      expect(take(',') || text.startsWith("]", at), "expected `,` or `]`");
+      expect(take(',') || text.startsWith("]", at), "expected `,` or `]`" + FORMAT);
     }
     return strings;
   }
@@ -67,7 +71,7 @@ final class Toml {
     if (take(LITERAL)) {
       return matcher.group(1);
     }
-    expect(take(BASIC), "expected a string in quotes");
+    expect(take(BASIC), "expected a string in quotes" + FORMAT);
     return ESCAPE
         .matcher(matcher.group(1))
         .replaceAll(escape -> Matcher.quoteReplacement(unescape(escape.group(1))));
