@@ -1,5 +1,6 @@
 /** The client: what there is to lock. */
 
+import { hostname } from 'node:os';
 import { basename, resolve } from 'node:path';
 import { type AcquireOptions, acquire, checkAcquire } from './acquiring.js';
 import {
@@ -16,7 +17,7 @@ import { close, closeAtExit } from './exit.js';
 import type { Origin } from './grant.js';
 import type { Lock } from './lock.js';
 import { type Locked, locked } from './locked.js';
-import { checkCount, checkFlag, checkOptions } from './options.js';
+import { checkCount, checkFlag, checkNames, checkOptions } from './options.js';
 import { warnOfOutages } from './outages.js';
 import { allOf, anyOf, permitOf } from './wants.js';
 
@@ -83,9 +84,11 @@ function sourceOf(config: string | URL | undefined): Source {
   return { file: typeof file === 'string' ? resolve(file) : file };
 }
 
-/** What operators see unless a setting says more. */
+/** Returns the default description of a session. */
 function program(): string {
-  return `${basename(process.argv[1] ?? 'node').slice(0, 60)}[${process.pid}]`;
+  const name = basename(process.argv[1] ?? 'node').slice(0, 50);
+  const host = hostname().replace(/[^!-~]/g, '');
+  return `${name}[${process.pid}] on ${host.slice(0, 64)}`;
 }
 
 /**
@@ -178,6 +181,8 @@ export class Client {
    */
   async allOf(names: string[], options: SeveralOptions = {}): Promise<Lock> {
     checkAcquire('allOf', options, 'shared');
+    checkNames('names', names);
+    checkNames('shared', options.shared ?? []);
     const acquisition = this.#session.allOf(names, options.shared ?? []);
     return await acquire(this.#origin, acquisition, allOf(names, options.shared), options);
   }
@@ -188,6 +193,8 @@ export class Client {
    */
   async anyOf(names: string[], options: SeveralOptions = {}): Promise<Lock> {
     checkAcquire('anyOf', options, 'shared');
+    checkNames('names', names);
+    checkNames('shared', options.shared ?? []);
     const acquisition = this.#session.anyOf(names, options.shared ?? []);
     return await acquire(this.#origin, acquisition, anyOf(names, options.shared), options);
   }

@@ -30,6 +30,12 @@ export function checkFlag(name: string, value: unknown): void {
   }
 }
 
+export function checkNames(name: string, value: unknown): void {
+  if (!Array.isArray(value)) {
+    throw new InvalidArgument(`\`${name}\` must be an array of lock names, not ${inspect(value)}`);
+  }
+}
+
 export function unlessGenerator<T>(result: T): T {
   if (['next', 'throw'].every((name) => typeof Object(result)[name] === 'function')) {
     throw new InvalidArgument(

@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { readFile } from 'node:fs/promises';
+import { hostname } from 'node:os';
 import { dirname, join } from 'node:path';
 import { test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -17,6 +18,19 @@ test('a path as the argument of connect overrides the environment', async (test)
   test.after(() => delete process.env.LOCKD_CONFIG);
   await assert.rejects(connect('other.toml'), /cannot read .*other\.toml/);
   await (await connect(pathToFileURL(config), { connectTimeout: 60_000 })).close();
+});
+
+test('the default description names the machine', async () => {
+  await using plain = await connect(config, { connectTimeout: 60_000 });
+  await using lock = await plain.lock('machine');
+  const { holders } = await plain.who(lock.name);
+  assert.ok(holders[0]?.description.endsWith(`[${process.pid}] on ${hostname()}`));
+});
+
+test('one name in place of an array is explained', async () => {
+  const refusal = { name: 'InvalidArgument', message: /must be an array of lock names/ };
+  await assert.rejects(own.allOf('my-key' as never), refusal);
+  await assert.rejects(own.anyOf(['a'], { shared: true as never }), refusal);
 });
 
 test('one variable holds a whole identity', async (test) => {
