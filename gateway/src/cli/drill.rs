@@ -443,6 +443,7 @@ impl<'a> Drill<'a> {
         } else if self.seen.connections == 0 {
             format!("None of its processes connected to the gateway: let it use {listen}")
         } else if taken.is_empty() {
+            let lock = lockd_runtime::machine::quoted(lock.as_str());
             format!("It took no lock: run it under `lockd lock {lock} --login VARIABLE`")
         } else if !taken.contains(lock) {
             let taken: Vec<_> = taken.iter().take(NAMES_MAX).collect();

@@ -9,6 +9,7 @@ use lockd_client::protocol::rights::{LockRights, Rights};
 use lockd_client::protocol::roles::Role;
 use lockd_client::{Cells, ClientConfig};
 use lockd_runtime::files::{self, Kind};
+use lockd_runtime::machine::quoted;
 use lockd_server::node::config::NodeConfig;
 use lockd_server::node::subject::Subject;
 use lockd_server::node::{self, ServeError, tls};
@@ -43,8 +44,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Some(Kind::Node) => explain_node(path)?,
         Some(Kind::Gateway) => {
             let message = format!(
-                "{} is a gateway's configuration: `gateway check --config {0}` explains it",
-                path.display()
+                "{} is a gateway's configuration: `gateway check --config {}` explains it",
+                path.display(),
+                quoted(path)
             );
             return Err(Failure::usage(message));
         }

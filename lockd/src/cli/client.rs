@@ -10,6 +10,7 @@ use lockd_protocol::CellId;
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
 use lockd_runtime::logging::say;
+use lockd_runtime::machine::quoted;
 use lockd_server::provision::identities::{self};
 use lockd_server::provision::init::InitError;
 use lockd_server::provision::register::{Entry, Register};
@@ -128,7 +129,7 @@ fn add(args: &AddArgs) -> Result<ExitCode, Failure> {
     audit::note(&args.dir);
     output::print(&format!(
         "use it:        lockd status --config {}\n",
-        path.display()
+        quoted(&path)
     ))?;
     Ok(ExitCode::SUCCESS)
 }

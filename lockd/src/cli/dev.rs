@@ -29,10 +29,10 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
         let cell = DevCell::start(args.dir).map_err(Failure::other)?;
         let config = cell.client_config();
         let absolute = quoted(&std::path::absolute(&config).map_err(Failure::other)?);
-        let config = config.display();
+        let (word, config) = (quoted(&config), config.display());
         output::print(&format!(
             "client configuration: {config}\n\
-             try:                  lockd lock --config {config} my-lock -- env\n\
+             try:                  lockd lock --config {word} my-lock -- env\n\
              export LOCKD_CONFIG={absolute}\n\
              ready\n"
         ))?;

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use lockd_runtime::machine::quoted;
 use lockd_server::provision::cell_directory;
 use lockd_server::provision::init::{InitError, TICKET_KEY_FILE};
 use lockd_server::provision::ticket_keys::{
@@ -80,7 +81,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         warn(Some(format!(
             "no rotation was under way, so this command retired no key; `lockd key rotate {}` \
              begins one",
-            args.dir.display()
+            quoted(&args.dir)
         )));
     }
     audit::note(&args.dir);

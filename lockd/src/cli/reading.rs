@@ -6,6 +6,7 @@ use lockd_client::protocol::client::{Age, Labels, LockDetail, LockSummary, Sessi
 use lockd_client::protocol::limits::PAGE_ITEMS_MAX;
 use lockd_client::protocol::{LockName, Millis, SessionId};
 use lockd_client::{Client, NodeReader, Page, QueryError};
+use lockd_runtime::machine::quoted;
 use serde_json::{Value, json};
 
 use super::config::{About, ConfigArgs};
@@ -160,7 +161,10 @@ pub(super) fn note(as_of: Option<Stale>) -> String {
 /// Returns the footer for a truncated table.
 pub(super) fn rest(more: bool, last: Option<impl std::fmt::Display>) -> String {
     match last.filter(|_| more) {
-        Some(last) => format!("the list is incomplete: continue with --after {last}\n"),
+        Some(last) => {
+            let last = quoted(&last.to_string());
+            format!("the list is incomplete: continue with --after {last}\n")
+        }
         None => String::new(),
     }
 }

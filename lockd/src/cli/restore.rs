@@ -8,6 +8,7 @@ use std::time::Duration;
 use lockd_client::{Cells, ClientConfig, ConnectError, probe};
 use lockd_protocol::{HostPort, Millis, NodeId};
 use lockd_runtime::logging::say;
+use lockd_runtime::machine::quoted;
 use lockd_server::provision::restore::{Restore, RestoreOptions, Restored};
 use tokio::task::JoinSet;
 
@@ -164,7 +165,7 @@ fn report(args: &Args, restored: &Restored) -> String {
         text.push_str(&format!(
             "a replacement of the ticket key had begun, but the restored nodes sign with the old \
              key: begin again with `lockd key rotate {}`\n",
-            args.dir.display()
+            quoted(&args.dir)
         ));
     }
     if restored.was_retiring {

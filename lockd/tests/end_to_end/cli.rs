@@ -3,5 +3,6 @@
 mod admin;
 mod config;
 mod edited_input;
+mod printed_commands;
 mod reading;
 mod several_cells;

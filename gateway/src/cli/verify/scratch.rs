@@ -32,6 +32,7 @@ pub(super) fn lock(cells: &Cells) -> Result<LockName, String> {
             return Ok(lock);
         }
     }
+    let example = lockd_runtime::machine::quoted(&example);
     // A job that does not wait for its lock would miss a run, so the user has to choose the time.
     Err(format!(
         "this client's certificate allows no scratch lock. Add `--lock {example}` at a time when \

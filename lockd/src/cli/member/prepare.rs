@@ -8,6 +8,7 @@ use lockd_client::protocol::NodeId;
 use lockd_client::protocol::client::Status;
 use lockd_protocol::HostPort;
 use lockd_protocol::roles::Role;
+use lockd_runtime::machine::quoted;
 use lockd_server::node::config::{MemberConfig, NodeConfig};
 use lockd_server::provision::cell_directory;
 use lockd_server::provision::init::{
@@ -83,15 +84,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     // The operator's identity may have been moved out of the cell's directory.
     let operator = args.dir.join("operator/client.toml");
     let config = match operator.exists() {
-        true => format!(" --config {}", operator.display()),
+        true => format!(" --config {}", quoted(&operator)),
         false => String::new(),
     };
     output::print(&format!(
         "node {node}\n{}start it:      lockd serve --config {}\n\
          or install it: lockd setup node-{node} --job-user ACCOUNT\n\
-         let it vote:   lockd member {change} --address {address}{config}\n",
+         let it vote:   lockd member {change} --address {}{config}\n",
         describe_request(&path, node),
-        path.display()
+        quoted(&path),
+        quoted(&address)
     ))?;
     Ok(ExitCode::SUCCESS)
 }
