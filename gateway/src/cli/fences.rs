@@ -238,7 +238,7 @@ fn print_text(
             Some(false) => "  (closing)",
             _ => "",
         };
-        let lock = format!("{}{closing}", fence.lock);
+        let lock = format!("{}{closing}", output::escaped(&fence.lock));
         let refused = refused.unwrap_or_default();
         line(out, [&fence.token, &sessions, &stale, &refused, &lock])?;
         for holder in clients
@@ -262,7 +262,7 @@ fn print_text(
 /// Formats a client's user, followed by its application's name if it has given one.
 pub(super) fn who(user: &str, application: &str) -> String {
     match application {
-        "" => user.to_owned(),
-        _ => format!("{user} ({application})"),
+        "" => output::escaped(user),
+        _ => output::escaped(format_args!("{user} ({application})")),
     }
 }
