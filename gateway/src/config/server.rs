@@ -1,9 +1,10 @@
 //! Settings shared by the sections of all kinds of servers: passwords, encryption, the number of
 //! the gateway's own connections, rules for tables.
 
+mod password_file;
+
 use std::path::{Path, PathBuf};
 
-use lockd_runtime::files;
 use serde::Deserialize;
 
 use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
@@ -58,16 +59,10 @@ pub(crate) fn system_authorities() -> Result<PathBuf, String> {
     known.find(|file| file.is_file()).ok_or(reason.to_owned())
 }
 
-/// Reads a password file, without its trailing newline.
-fn read_password(file: &Path) -> std::io::Result<String> {
-    let text = files::read(file)?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-}
-
 /// Returns the password of the gateway's own login. Reads the file each time, so that a running
 /// gateway survives a password change.
 pub(crate) fn current_password(file: Option<&Path>, at_start: Option<&str>) -> Option<String> {
-    let from_file = file.and_then(|file| read_password(file).ok());
+    let from_file = file.and_then(|file| password_file::read(file).ok());
     from_file.or(at_start.map(str::to_owned))
 }
 
@@ -130,7 +125,7 @@ impl Section {
             (Some(_), Some(_)) => {
                 self.wrong("password", "give password or password_file, not both")
             }
-            (None, Some(file)) => match read_password(&dir.join(file)) {
+            (None, Some(file)) => match password_file::read(&dir.join(file)) {
                 Ok(password) => Ok(Some(password)),
                 Err(error) => self.wrong("password_file", format!("{}: {error}", file.display())),
             },

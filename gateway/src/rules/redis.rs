@@ -292,11 +292,20 @@ impl KeyGuard {
         self.keys.iter().map(|key| key.glob(id)).collect()
     }
 
-    fn id<'a>(&self, lock: &'a LockName, prefix: &str, suffix: &str) -> Option<&'a str> {
+    /// Returns the character that keeps a lock of this rule from covering any key, if it has one.
+    #[must_use]
+    pub(crate) fn unusable_in(&self, lock: &LockName) -> Option<char> {
+        let Locks::Each { prefix, suffix } = &self.locks else {
+            return None;
+        };
         let id = lock.as_str().strip_prefix(prefix)?.strip_suffix(suffix)?;
         let ends = |c: char| self.keys.iter().any(|key| key.ends_id() == Some(c));
-        let is_one = !id.is_empty() && id.chars().all(|c| is_usable(c) && !ends(c));
-        is_one.then_some(id)
+        id.chars().find(|c| !is_usable(*c) || ends(*c))
+    }
+
+    fn id<'a>(&self, lock: &'a LockName, prefix: &str, suffix: &str) -> Option<&'a str> {
+        let id = lock.as_str().strip_prefix(prefix)?.strip_suffix(suffix)?;
+        (!id.is_empty() && self.unusable_in(lock).is_none()).then_some(id)
     }
 }
 

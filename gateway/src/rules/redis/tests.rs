@@ -181,3 +181,16 @@ fn invalid_rules_are_refused() {
         assert!(guard(keys, lock).is_err(), "{keys:?} {lock}");
     }
 }
+
+#[test]
+fn the_character_that_spoils_an_id_is_named() {
+    let rule = KeyGuard::parse(&["p:{id}:*".to_owned()], "p/{id}").unwrap();
+    for (lock, character) in [
+        ("p/o'brien", Some('\'')),
+        ("p/a:b", Some(':')),
+        ("p/plain", None),
+        ("other/o'brien", None),
+    ] {
+        assert_eq!(rule.unusable_in(&LockName::new(lock).unwrap()), character);
+    }
+}

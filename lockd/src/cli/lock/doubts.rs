@@ -6,7 +6,7 @@
 mod loopback;
 
 use std::env;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -44,8 +44,7 @@ impl Doubt {
 /// Returns the first doubt about the job's program or gateways. An outage of a database takes
 /// precedence, or a broken machine would spend the tick while the healthy ones wait.
 pub(super) async fn of_this_machine(job: &CommandArgs) -> Option<Doubt> {
-    let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    let mut first = of_program(job.command.first()?, &path).map(Doubt::local);
+    let mut first = of_program(job.command.first()?, &search_path()).map(Doubt::local);
     for variable in &job.logins {
         if let Ok(value) = env::var(variable)
             && let Some(gateway) = Loopback::named_by(&value)
@@ -60,20 +59,44 @@ pub(super) async fn of_this_machine(job: &CommandArgs) -> Option<Doubt> {
     first
 }
 
+/// Explains why an existing script was reported as not found, in a clause without a subject.
+pub(super) fn of_script(program: &OsStr) -> Option<&'static str> {
+    let mut files = candidates(program, &search_path()).into_iter();
+    files.find_map(|file| {
+        check_executable(&file)
+            .ok()
+            .and_then(|()| of_interpreter(&file))
+    })
+}
+
+fn search_path() -> OsString {
+    env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into())
+}
+
+fn is_path(program: &OsStr) -> bool {
+    program.as_encoded_bytes().contains(&b'/')
+}
+
+/// Returns the files that execvp(3) tries for a program.
+fn candidates(program: &OsStr, path: &OsStr) -> Vec<PathBuf> {
+    match is_path(program) {
+        true => vec![PathBuf::from(program)],
+        false => env::split_paths(path).map(|it| it.join(program)).collect(),
+    }
+}
+
 /// Searches for the program as execvp(3) does.
 fn of_program(program: &OsStr, path: &OsStr) -> Option<String> {
-    let (files, mut fault) = if program.as_encoded_bytes().contains(&b'/') {
-        (vec![PathBuf::from(program)], "does not exist")
-    } else {
-        let files = env::split_paths(path).map(|directory| directory.join(program));
-        (files.collect(), "is not in PATH")
+    let mut fault = match is_path(program) {
+        true => "does not exist",
+        false => "is not in PATH",
     };
-    for file in files {
+    for file in candidates(program, path) {
         match check_executable(&file) {
             Err(Errno::NOENT | Errno::NOTDIR) => {}
             Err(Errno::ACCESS | Errno::LOOP) => fault = "is not executable",
-            Ok(()) if lacks_interpreter(&file) => fault = "names a missing interpreter after #!",
-            Ok(()) | Err(_) => return None,
+            Ok(()) => fault = of_interpreter(&file)?,
+            Err(_) => return None,
         }
     }
     // A shell line or an assignment in the program's place may contain a password.
@@ -90,18 +113,21 @@ fn check_executable(file: &Path) -> Result<(), Errno> {
     file.is_file().then_some(()).ok_or(Errno::ACCESS)
 }
 
-/// Returns whether a script's interpreter is gone, as after the removal of a virtual environment.
-fn lacks_interpreter(script: &Path) -> bool {
+/// Returns a fault if a script's interpreter does not exist, as after the removal of a virtual
+/// environment.
+fn of_interpreter(script: &Path) -> Option<&'static str> {
     // Linux reads this much of a script's first line.
     let mut head = [0; 256];
     let read = File::open(script).and_then(|mut file| file.read(&mut head));
-    let Some(rest) = read.ok().and(head.strip_prefix(b"#!")) else {
-        return false;
-    };
+    let rest = read.ok().and(head.strip_prefix(b"#!"))?;
     let line = rest.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let mut words = line.split(|byte| b" \t\0".contains(byte));
-    let interpreter = words.find(|word| !word.is_empty()).map(OsStr::from_bytes);
-    interpreter.is_some_and(|it| access(it, Access::EXISTS) == Err(Errno::NOENT))
+    let interpreter = words.find(|word| !word.is_empty())?;
+    let is_missing = access(OsStr::from_bytes(interpreter), Access::EXISTS) == Err(Errno::NOENT);
+    is_missing.then_some(match interpreter.contains(&b'\r') {
+        true => "needs Unix line ends, because its #! line ends with a carriage return",
+        false => "names a missing interpreter after #!",
+    })
 }
 
 async fn of_gateway(gateway: Loopback, variable: &str) -> Option<Doubt> {

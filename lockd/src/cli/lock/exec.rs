@@ -8,7 +8,7 @@ use std::process::Command;
 
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
-use super::signals;
+use super::{doubts, signals};
 use crate::cli::exit::{self, Failure};
 
 /// The name of the hidden subcommand that executes the command of `lockd lock`.
@@ -47,6 +47,12 @@ pub(in crate::cli) fn run(args: &Args) -> Failure {
         return Failure::usage("no command is given: write it after `--`");
     };
     let error = Command::new(program).args(arguments).exec();
+    if error.kind() == ErrorKind::NotFound
+        && let Some(fault) = doubts::of_script(program)
+    {
+        let message = format!("the script {} {fault}", program.display());
+        return Failure::new(exit::NOT_FOUND, message);
+    }
     let program = program.to_string_lossy();
     match error.kind() {
         ErrorKind::NotFound if arguments.is_empty() && is_shell_line(&program) => {

@@ -44,6 +44,23 @@ fn credentials_are_read_however_an_editor_saved_them() {
 }
 
 #[test]
+fn a_script_with_windows_line_ends_is_not_called_missing() {
+    let cell = Cell::start();
+    let script = cell.config.with_file_name("my job");
+    for (text, fault) in [
+        ("#!/bin/sh\r\ntrue\r\n", "needs Unix line ends"),
+        ("#!/removed/python\n", "missing interpreter"),
+    ] {
+        // Let a shell write the script. If this process did, another test's child could inherit
+        // the open file, and exec would fail with ETXTBSY.
+        let write = "printf %s \"$1\" >\"$0\"; chmod +x \"$0\"; exec \"$2\" lock b -- \"$0\"";
+        let (script, lockd) = (script.to_str().unwrap(), env!("CARGO_BIN_EXE_lockd"));
+        let said = cell.run(&["lock", "a", "--", "sh", "-c", write, script, text, lockd]);
+        assert!(said.one_line(127).contains(fault), "{}", said.err);
+    }
+}
+
+#[test]
 fn huge_credentials_are_refused() {
     for name in ["crl.pem", "ticket.key"] {
         let nodes = Nodes::of(1);
@@ -63,6 +80,8 @@ fn extreme_durations_and_bodies_get_an_answer() {
         ("18446744073709551615.5s500ms x", 2, 400),
         ("18446744073709551615s 1000.0000001ms", 2, 400),
         ("18446744073709551615s", 0, 200),
+        ("1M", 2, 400),
+        ("1month", 0, 200),
         ("1 m 0.5s 3µs", 0, 200),
     ] {
         let said = cell.run(&["lock", "a", "--wait", wait, "--", "true"]);

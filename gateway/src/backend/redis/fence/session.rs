@@ -332,10 +332,20 @@ impl Session {
         } else {
             ""
         };
+        let unusable = self.set.tickets().iter().find_map(|ticket| {
+            let mut rules = self.gateway.admin.config.guards.iter();
+            let character = rules.find_map(|rule| rule.unusable_in(&ticket.lock))?;
+            let lock = &ticket.lock;
+            Some(format!(
+                "; the {{id}} of lock {lock:?} must not contain `{character}`"
+            ))
+        });
+        let unusable = unusable.unwrap_or_default();
         Refusal::NoTicket {
             resource: "this key".into(),
             wanted: format!(
-                "a lock that covers it ({}{more}), unless `free` in [redis] lists the key",
+                "a lock that covers it ({}{more}{unusable}), unless `free` in [redis] lists the \
+                 key",
                 named.join("; ")
             ),
             presented: self.set.tickets().to_vec(),
