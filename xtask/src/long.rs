@@ -3,6 +3,7 @@
 //! Each part installs and builds its own prerequisites, so the parts can run alone, in any order
 //! and on different days. Split a part before it takes two hours on two cores.
 
+mod pools;
 pub(crate) mod steps;
 
 use std::time::Instant;
@@ -44,6 +45,8 @@ pub(crate) enum Long {
     S3,
     /// The tests of the benchmarks, and of the comparison with other lock services.
     Benchmarks,
+    /// The CPU time of each client's wrapped pools, beside the plain ones.
+    Pools,
     /// Holders in Rust, Go and Java under network faults.
     Holders,
     /// The Rust client with aws-lc in place of ring.
@@ -147,6 +150,7 @@ impl Long {
             }),
             Long::S3 => like(Part::Python, &|_| steps::try_s3(root, variables)),
             Long::Benchmarks => like(Part::Peers, &|it| steps::test_benchmarks(it, variables)),
+            Long::Pools => pools::measure(variables),
             Long::Holders => like(Part::Chaos, &|_| HoldersArgs::default().check(variables)),
             Long::AwsLc => like(Part::Rust, &|_| steps::test_aws_lc(root, variables)),
             Long::PythonLowest => like(Part::Python, &|_| python::check_lowest_versions(variables)),

@@ -145,7 +145,7 @@ const ALLOWED: &[Allowed] = &[
     Allowed {
         package: "xtask",
         on: &["lockd-features"],
-        // The test of the release packages needs a database.
+        // The test of the release packages and the benchmark of pools need databases.
         tests_on: &["lockd-testbed"],
     },
 ];
