@@ -56,38 +56,43 @@ const MARIADB_SCHEMA: &str = "
     GRANT SELECT, UPDATE ON shop.* TO app";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let stages = [Stage::postgres()?, Stage::mariadb()?];
     println!("The client's CPU time for one operation: the plain pool's, and the wrapped pool's");
     println!("multiple of it. Each figure is the median of {ROUNDS} interleaved rounds.\n");
     println!("| client | workload | plain, µs | no lock | 1 lock | 16 locks |");
     println!("|---|---|---|---|---|---|");
-    for argument in env::args().skip(1) {
-        let (language, command) = argument.split_once('=').ok_or("pass LANGUAGE=COMMAND")?;
-        for stage in &stages {
+    for start in [Stage::postgres, Stage::mariadb] {
+        let stage = start()?;
+        for argument in env::args().skip(1) {
+            let (language, command) = argument.split_once('=').ok_or("pass LANGUAGE=COMMAND")?;
             measure_language(language, &mut stage.start_worker(command)?, stage.scheme)?;
         }
     }
     Ok(())
 }
 
-/// Prints a row for each driver and workload whose title has all words of the variable `POOLS`.
+/// Prints a row for each driver and workload.
 fn measure_language(
     language: &str,
     worker: &mut Process,
     database: &str,
 ) -> Result<(), Box<dyn Error>> {
-    let wanted = env::var("POOLS").unwrap_or_default();
     let warm_up = WARM_UP_ROUNDS.iter().find(|(name, _)| *name == language);
     let (_, warm_up) = warm_up.ok_or_else(|| format!("the language `{language}` is unknown"))?;
     for driver in answer(worker)?.split_whitespace() {
         for (workload, count) in WORKLOADS {
             let mut row = format!("| {language} {database} {driver} | {workload} |");
-            if !wanted.split_whitespace().all(|word| row.contains(word)) {
+            if !is_wanted(&row) {
                 continue;
             }
             let task = format!("{driver} {workload}");
-            let rounds = (0..warm_up + ROUNDS).map(|first| run_round(worker, &task, count, first));
-            let rounds = rounds.collect::<Result<Vec<_>, _>>()?.split_off(*warm_up);
+            for _ in 0..*warm_up {
+                // Many locks need no other code than one, and taking them is slow.
+                for side in &SIDES[..3] {
+                    run(worker, &task, side, count)?;
+                }
+            }
+            let rounds = (0..ROUNDS).map(|first| run_round(worker, &task, count, first));
+            let rounds = rounds.collect::<Result<Vec<_>, _>>()?;
             let plain_ns = median(rounds.iter().map(|round| round[0]));
             write!(row, " {:.0} |", plain_ns / f64::from(count) / 1000.0)?;
             for side in 1..SIDES.len() {
@@ -99,6 +104,13 @@ fn measure_language(
     }
     worker.close();
     Ok(())
+}
+
+/// Returns whether a row has all words of one of the comma-separated groups in `POOLS`.
+fn is_wanted(row: &str) -> bool {
+    let wanted = env::var("POOLS").unwrap_or_default();
+    let matches = |group: &str| group.split_whitespace().all(|word| row.contains(word));
+    wanted.split(',').any(matches)
 }
 
 /// Returns the CPU time of each side in nanoseconds. The sides take turns at being `first`, so
@@ -115,10 +127,14 @@ fn run_round(
     }
     let mut times = [0.0; SIDES.len()];
     for side in order {
-        worker.tell(&format!("{task} {} {count}", SIDES[side]))?;
-        times[side] = answer(worker)?.trim().parse()?;
+        times[side] = run(worker, task, SIDES[side], count)?;
     }
     Ok(times)
+}
+
+fn run(worker: &mut Process, task: &str, side: &str, count: u32) -> Result<f64, Box<dyn Error>> {
+    worker.tell(&format!("{task} {side} {count}"))?;
+    Ok(answer(worker)?.trim().parse()?)
 }
 
 fn median(values: impl Iterator<Item = f64>) -> f64 {

@@ -89,7 +89,7 @@ function under(locks: number, work: () => Promise<number>): Promise<number> {
   return locks === 0 ? work() : client.withLock(`pools/${locks}`, {}, () => under(locks - 1, work));
 }
 
-const client = await connect({ ttl: 60_000 });
+const client = await connect({ ttl: 60_000, connectTimeout: 60_000 });
 const [plain, wrapped] = [open(false), open(true)];
 console.log(isPostgres ? 'pg' : 'mysql2');
 for await (const line of createInterface(process.stdin)) {

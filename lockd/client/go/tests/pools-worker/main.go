@@ -14,6 +14,7 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+	"time"
 
 	_ "github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
@@ -39,7 +40,7 @@ type inputs struct {
 
 func main() {
 	ctx := lockd.WithoutLocks(context.Background())
-	client := must(lockd.Config{}.Connect(ctx))
+	client := must(lockd.Config{TTL: time.Minute, Timeout: time.Minute}.Connect(ctx))
 	defer client.Close()
 	address, drivers := os.Args[1]+"?sslmode=disable", []string{"pgx", "postgres"}
 	u := must(url.Parse(address))

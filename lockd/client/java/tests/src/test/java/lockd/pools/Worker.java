@@ -15,6 +15,7 @@ import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
 import java.util.concurrent.Callable;
@@ -38,6 +39,9 @@ public final class Worker {
   private static final String ROWS = "SELECT id, n, id, n, id, n, id, n, id, name FROM items";
   private static final byte[] BYTES = "x".repeat(256 << 10).getBytes(StandardCharsets.UTF_8);
 
+  /** The session's TTL and timeout, which are long enough for an overloaded machine. */
+  private static final Duration PATIENCE = Duration.ofMinutes(1);
+
   private static int updates;
 
   /** The sum of the values read, which keeps the JIT compiler from dropping the reads. */
@@ -54,7 +58,7 @@ public final class Worker {
     var input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
     var plain = new HashMap<String, DataSource>();
     var wrapped = new HashMap<String, DataSource>();
-    try (Lockd client = Lockd.connect()) {
+    try (Lockd client = Lockd.builder().ttl(PATIENCE).timeout(PATIENCE).connect()) {
       var drivers =
           uri.getScheme().equals("mysql") ? List.of("mariadb", "mysql") : List.of("postgresql");
       for (String driver : drivers) {
@@ -137,7 +141,8 @@ public final class Worker {
       }
       case "bytes" -> query(db, LENGTH, BYTES);
       case "document" -> {
-        String items = list(5000, id -> "{\"id\":" + id + ",\"name\":\"name\",\"tags\":[\"a\",\"b\"]}");
+        String items =
+            list(5000, id -> "{\"id\":" + id + ",\"name\":\"name\",\"tags\":[\"a\",\"b\"]}");
         query(db, LENGTH, "{\"items\":[" + items + "]}");
       }
       case "parameters" -> query(db, PARAMETERS, IntStream.rangeClosed(1, 1000).boxed().toArray());
@@ -192,7 +197,8 @@ public final class Worker {
     long nanos = 0;
     for (File thread : own.getParentFile().listFiles(it -> !it.equals(own))) {
       try {
-        nanos += Long.parseLong(Files.readString(thread.toPath().resolve("schedstat")).split(" ")[0]);
+        nanos +=
+            Long.parseLong(Files.readString(thread.toPath().resolve("schedstat")).split(" ")[0]);
       } catch (IOException expected) {
         // The thread has ended. The median of the rounds leaves out this distorted one.
       }
