@@ -46,7 +46,7 @@ func (c *wrappedConn) checkEndedBlocks(ctx context.Context) error {
 	for _, lent := range c.lentBy(ctx) {
 		switch {
 		case !lent.isFromBlockThat(blockEnded):
-		case c.scope != nil && slices.Contains(c.scope.currentLocks(), lent.lock):
+		case c.scope != nil && c.scope.has(lent.lock):
 		case !lent.block.isOutermost || !c.allowsUnfenced(ctx):
 			return noLock("the block of lock %q has ended. Wait for this work inside the block, or "+
 				"pass it lock.Lend(ctx) of a lock that stays held", lent.lock.Name())

@@ -7,7 +7,6 @@ import (
 	"context"
 	"database/sql/driver"
 	"errors"
-	"slices"
 )
 
 // anyWork stands for the statements to come, and is never sent.
@@ -52,7 +51,7 @@ func (c *wrappedConn) join(ctx context.Context) (added []*Lock, err error) {
 		if s == nil {
 			s = new(scope)
 		}
-		if !slices.Contains(s.currentLocks(), lent.lock) {
+		if !s.has(lent.lock) {
 			if isKept, err := lent.keepIn(s); err != nil {
 				return added, err
 			} else if !isKept {

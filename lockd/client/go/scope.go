@@ -38,6 +38,7 @@ type scope struct {
 	locks   []*Lock
 	stops   []func() bool // for each lock, ends the watch for its loss
 	counted []*Lock       // the locks whose FencedTransactions include this one
+	joined  string        // the result of tickets; empty after a change of the locks
 	over    bool          // whether the transaction has ended
 }
 
@@ -57,6 +58,7 @@ func (s *scope) keep(lock *Lock) error {
 		}
 	})
 	s.locks, s.stops = append(s.locks, lock), append(s.stops, stop)
+	s.joined = ""
 	return nil
 }
 
@@ -69,16 +71,22 @@ func (s *scope) drop(locks ...*Lock) {
 			s.stops[i]()
 			lock.unpin(RolledBack)
 			s.locks, s.stops = slices.Delete(s.locks, i, i+1), slices.Delete(s.stops, i, i+1)
+			s.joined = ""
 		}
 	}
 }
 
 func (s *scope) tickets() string {
-	var grants []Grant
-	for _, lock := range s.currentLocks() {
-		grants = append(grants, lock.ticketed()...)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.joined == "" {
+		var grants []Grant
+		for _, lock := range s.locks {
+			grants = append(grants, lock.ticketed()...)
+		}
+		s.joined = tickets(grants)
 	}
-	return tickets(grants)
+	return s.joined
 }
 
 // announceCommit precedes a commit of a wrapped pool or the commands of Redis, so that no other
@@ -111,14 +119,24 @@ func (s *scope) currentLocks() []*Lock {
 	return slices.Clone(s.locks)
 }
 
+func (s *scope) has(lock *Lock) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Contains(s.locks, lock)
+}
+
 // lost returns the error of the first of the transaction's locks that was lost or closed.
 func (s *scope) lost() (err error) {
-	for _, lock := range s.currentLocks() {
-		var ended error
-		lock.client.step(func(session.Time) { ended = lock.ended })
-		if err == nil && !errors.Is(ended, ErrUnlocked) {
-			err = ended
-		}
+	for locks := s.currentLocks(); len(locks) > 0 && err == nil; {
+		// A step reads the clock and resets a timer, so one serves a client's successive locks.
+		client := locks[0].client
+		client.step(func(session.Time) {
+			for ; len(locks) > 0 && locks[0].client == client && err == nil; locks = locks[1:] {
+				if ended := locks[0].ended; !errors.Is(ended, ErrUnlocked) {
+					err = ended
+				}
+			}
+		})
 	}
 	return err
 }

@@ -40,10 +40,7 @@ func (k Kind) NeedsTickets() bool { return k <= MayCommit }
 // KeepsTransaction reports whether a successful statement neither begins nor ends a transaction.
 func (k Kind) KeepsTransaction() bool { return k < MayCommit || k == Setting || k == Inert }
 
-var (
-	commitsInSet = regexp.MustCompile(`(?i)autocommit|/\*`)
-	dollarQuote  = regexp.MustCompile(`^\$(?:[\pL_][\pL\d_]*)?\$`)
-)
+var commitsInSet = regexp.MustCompile(`(?i)autocommit|/\*`)
 
 // IsWrite reports whether a text is certain to be meant as a write.
 func IsWrite(text string) bool {
@@ -53,8 +50,11 @@ func IsWrite(text string) bool {
 
 // MayHaveSeveral reports whether a semicolon precedes the end of a text.
 func MayHaveSeveral(text string) bool {
-	return strings.Contains(strings.TrimRight(text, "; \t\r\n"), ";")
+	return strings.Contains(trimEnd(text), ";")
 }
+
+// trimEnd removes final semicolons and white space, which add no statement.
+func trimEnd(text string) string { return strings.TrimRight(text, "; \t\r\n") }
 
 // OfMySQL classifies a text for MariaDB and MySQL. It need not split several statements, because
 // the gateway refuses a text that continues after the end of its tickets.
@@ -113,7 +113,7 @@ func OfMySQL(text string) Kind {
 func OfPostgres(text string) Kind {
 	kind, begins := Setting, false
 	last, count := Setting, 0
-	for ; text != ""; text = afterStatement(text) {
+	for text = trimEnd(text); text != ""; text = afterStatement(text) {
 		first, rest := word(text, skipPostgres)
 		if first == "" && (rest == "" || rest[0] == ';') {
 			continue
@@ -171,27 +171,51 @@ func afterStatement(text string) string {
 		return ""
 	}
 	depth := 0 // of BEGIN ATOMIC and CASE in the body of a function
-	for previous, current := "", ""; text != ""; previous = current {
-		switch current, text = word(text, skipPostgres); {
-		case (previous == "begin" && current == "atomic") || (depth > 0 && current == "case"):
-			depth++
-		case depth > 0 && current == "end":
-			depth--
-		case current == "e" && strings.HasPrefix(text, "'"):
-			text = afterEscapedString(text)
-		case current != "" || text == "":
-		case text[0] == ';' && depth == 0:
+	for previous := ""; text != ""; {
+		current := text[:wordLength(text)]
+		switch c := text[0]; {
+		case current != "":
+			text = text[len(current):]
+			switch {
+			case is(current, "atomic") && is(previous, "begin"), depth > 0 && is(current, "case"):
+				depth++
+			case depth > 0 && is(current, "end"):
+				depth--
+			case is(current, "e") && strings.HasPrefix(text, "'"):
+				text = afterEscapedString(text)
+			}
+		case c <= ' ' || c == '(':
+			text, current = text[1:], previous
+		case strings.HasPrefix(text, "--") || strings.HasPrefix(text, "/*"):
+			text, current = skipPostgres(text), previous
+		case c == ';' && depth == 0:
 			return text[1:]
-		case text[0] == '\'' || text[0] == '"':
+		case c == '\'' || c == '"':
 			_, text, _ = strings.Cut(text[1:], text[:1])
-		case text[0] == '$' && dollarQuote.MatchString(text):
-			quote := dollarQuote.FindString(text)
-			_, text, _ = strings.Cut(text[len(quote):], quote)
+		case c == '$':
+			text = afterDollar(text)
 		default:
 			text = text[1:]
 		}
+		previous = current
 	}
 	return ""
+}
+
+// is compares a word with a keyword, without the allocation of [strings.ToLower].
+func is(word, keyword string) bool {
+	return len(word) == len(keyword) && strings.EqualFold(word, keyword)
+}
+
+// afterDollar skips a dollar-quoted string, or else only the dollar sign, as of a parameter.
+func afterDollar(text string) string {
+	tag, _, isClosed := strings.Cut(text[1:], "$")
+	if !isClosed || wordLength(tag) < len(tag) {
+		return text[1:]
+	}
+	quote := text[:len(tag)+2]
+	_, rest, _ := strings.Cut(text[len(quote):], quote)
+	return rest
 }
 
 func afterEscapedString(text string) string {
@@ -211,15 +235,20 @@ func word(text string, skipComment func(string) string) (found, rest string) {
 	for length := -1; length != len(text); {
 		length, text = len(text), skipComment(strings.TrimLeft(text, " \t\r\n\f\v("))
 	}
-	end := 0
-	for ; end < len(text); end++ {
+	end := wordLength(text)
+	return strings.ToLower(text[:end]), text[end:]
+}
+
+// wordLength returns the length of the keyword or unquoted name at the start of a text, or 0.
+func wordLength(text string) int {
+	for end := range len(text) {
 		c := text[end]
 		isLetter := ('a' <= c|0x20 && c|0x20 <= 'z') || c == '_' || c >= 0x80
 		if !isLetter && (end == 0 || (c != '$' && (c < '0' || c > '9'))) {
-			break
+			return end
 		}
 	}
-	return strings.ToLower(text[:end]), text[end:]
+	return len(text)
 }
 
 // skipMySQL skips one comment, unless the server would execute it.

@@ -49,3 +49,21 @@ func TestOnlyKnownMySQLStatementsAreTrustedToKeepTheirTransaction(t *testing.T) 
 		},
 	})
 }
+
+func TestCommitIsSeenBehindEveryKindOfQuote(t *testing.T) {
+	for _, part := range []string{
+		`e'a''\'; BEGIN'`, `'\'`, `type'\'`, `"'; BEGIN"`, "$é1$'; BEGIN$é1$", "$1, $2", "a$b$",
+		"/* /* */ '; BEGIN */", "-- '; BEGIN\n", "1 - 1 / 1", "begin, atomic",
+	} {
+		expectKinds(t, OfPostgres, map[Kind][]string{
+			Work:      {"SELECT " + part + ", ';'; ;\n"},
+			MayCommit: {"SELECT " + part + ", ';'; COMMIT; ;\n"},
+		})
+	}
+}
+
+func TestCommentInsideBeginAtomicHidesNoFunctionBody(t *testing.T) {
+	expectKinds(t, OfPostgres, map[Kind][]string{
+		Work: {"CREATE FUNCTION f() RETURNS int Begin /* a */\nAtomic SELECT 1; End;"},
+	})
+}
