@@ -44,6 +44,7 @@ final class Hold {
   private final Session session;
   private final LostSessions.Usage usage;
   private final Session.Call call;
+  private final int ticketCount;
   private final boolean isKeptAtClose;
   private final boolean waitsForRelease;
   private final List<Pin> pins = new ArrayList<>();
@@ -96,6 +97,7 @@ final class Hold {
     this.isKeptAtClose = request.isKeptAtClose;
     this.waitsForRelease = request.waitsForRelease;
     this.grants = grants;
+    this.ticketCount = (int) grants.stream().filter(grant -> !grant.shared()).count();
     this.atMost = request.atMost;
     this.limit = Math.min(Session.NEVER, call.grantedAt + atMost);
   }
@@ -205,7 +207,7 @@ final class Hold {
   }
 
   int countTickets() {
-    return (int) grants.stream().filter(grant -> !grant.shared()).count();
+    return ticketCount;
   }
 
   long remainingMillis() {

@@ -35,6 +35,10 @@ final class JdbcProxy implements InvocationHandler {
           DatabaseMetaData.class);
 
   private final Transactions transactions;
+
+  /** The wrapper's interface. Comparing it is much cheaper than a failing {@code instanceof}. */
+  private final Class<?> type;
+
   private final Object target;
 
   /** The wrapper of the object that made the target; null for the connection. */
@@ -57,10 +61,14 @@ final class JdbcProxy implements InvocationHandler {
   private JdbcProxy(
       Transactions transactions, Class<?> type, Object target, JdbcProxy parent, String text) {
     this.transactions = transactions;
+    this.type = type;
     this.target = target;
     this.parent = parent;
     this.text = text;
-    this.proxy = Proxy.newProxyInstance(getClass().getClassLoader(), new Class<?>[] {type}, this);
+    InvocationHandler handler =
+        type == ResultSet.class ? new JdbcRows(transactions, (ResultSet) target, this) : this;
+    this.proxy =
+        Proxy.newProxyInstance(getClass().getClassLoader(), new Class<?>[] {type}, handler);
   }
 
   static Connection wrap(Coverage coverage, Connection connection) throws SQLException {
@@ -119,9 +127,9 @@ final class JdbcProxy implements InvocationHandler {
       default -> {
         if (parent == null) {
           yield onConnection(method.getName(), first, call);
-        } else if (self instanceof Blob || self instanceof Clob) {
+        } else if (type == Blob.class || type == Clob.class) {
           yield onLargeObject(method.getName(), call);
-        } else if (target instanceof Statement && method.getName().endsWith("MetaData")) {
+        } else if (method.getName().endsWith("MetaData") && target instanceof Statement) {
           yield transactions.lookUpIn(Dialect.MYSQL, call);
         }
         yield queriesCatalog(method) ? transactions.lookUp(call) : transactions.watch(call);

@@ -15,10 +15,19 @@ final class SqlScanner {
 
   private final String text;
   private final boolean isMySql;
+
+  /** The start of the final semicolons and blanks, which add no statement. */
+  private final int end;
+
   private int at;
 
   private SqlScanner(String text, boolean isMySql) {
+    int end = text.length();
+    while (end > 0 && (text.charAt(end - 1) == ';' || text.charAt(end - 1) <= ' ')) {
+      end--;
+    }
     this.text = text;
+    this.end = end;
     this.isMySql = isMySql;
   }
 
@@ -29,7 +38,7 @@ final class SqlScanner {
   static List<String> heads(String text, Dialect dialect) {
     SqlScanner scanner = new SqlScanner(text, dialect == Dialect.MYSQL);
     List<String> heads = new ArrayList<>();
-    while (scanner.at < text.length()) {
+    while (scanner.at < scanner.end) {
       List<String> tokens = scanner.statement();
       if (!tokens.isEmpty()) {
         heads.add(String.join(" ", tokens) + " ");
@@ -39,7 +48,6 @@ final class SqlScanner {
   }
 
   private List<String> statement() {
-    boolean isLast = text.indexOf(';', at) < 0;
     List<String> tokens = new ArrayList<>();
     String previous = "";
     // The body of a PostgreSQL function, BEGIN ATOMIC .. END, contains semicolons.
@@ -53,46 +61,80 @@ final class SqlScanner {
         depth += token.equals("case") ? 1 : token.equals("end") ? -1 : 0;
       }
       // Any assignment of a SET may call a function, or switch auto-commit.
-      if (tokens.size() >= TOKENS_MAX && !tokens.get(0).equals("set")) {
-        at = isLast ? text.length() : at;
-      } else if (!tokens.isEmpty() || !token.equals("(")) {
-        tokens.add(token);
+      if (tokens.size() < TOKENS_MAX || tokens.get(0).equals("set")) {
+        if (!tokens.isEmpty() || !token.equals("(")) {
+          tokens.add(token);
+        }
+      } else if (isMySql || !tokens.get(0).equals("create")) {
+        skipStatement();
+        break;
       }
     }
     return tokens;
   }
 
+  /** Skips the rest of a statement that has no body, and its semicolon. */
+  private void skipStatement() {
+    int semicolon = text.indexOf(';', at);
+    if (semicolon < 0 || semicolon >= end) {
+      at = text.length();
+    }
+    while (skipSpaces() && skipToken() != ';') {}
+  }
+
   /** Returns the next token, or null at the end of the text. */
   private String next() {
-    while (at < text.length() && skipSpace()) {}
-    if (at == text.length()) {
+    if (!skipSpaces()) {
       return null;
     }
+    int start = at;
+    char kind = skipToken();
+    if (kind == '\'') {
+      return "'";
+    }
+    String token = text.substring(start, at).toLowerCase(Locale.ROOT);
+    return kind == '"'
+        ? '"' + token.replace(token.substring(0, 1), "").replaceAll("\\s", "_")
+        : token;
+  }
+
+  /**
+   * Returns {@code '} for any string, {@code "} for a quoted name, and else the first character.
+   */
+  private char skipToken() {
     int start = at;
     char first = text.charAt(at++);
     if (first == '\'') {
       skipQuoted(first, isMySql);
-      return "'";
     } else if (first == '"' || first == '`' && isMySql) {
       skipQuoted(first, isMySql && first == '"');
-      String name = text.substring(start, at).replace(first + "", "").replaceAll("\\s", "_");
-      return '"' + name.toLowerCase(Locale.ROOT);
-    } else if (first == '$' && !isMySql) {
-      Matcher quote = DOLLAR_QUOTE.matcher(text).region(start, text.length());
-      if (quote.lookingAt()) {
-        skipPast(quote.group(), quote.end());
-        return "'";
+      return '"';
+    } else if (!isMySql && (first == 'e' || first == 'E') && text.startsWith("'", at)) {
+      skipQuoted(text.charAt(at++), true);
+      return '\'';
+    } else if (first == '$' && !isMySql && skipDollarQuoted(start)) {
+      return '\'';
+    } else if (isInWord(first)) {
+      while (at < text.length() && isInWord(text.charAt(at))) {
+        at++;
       }
     }
-    while (isInWord(first) && at < text.length() && isInWord(text.charAt(at))) {
-      at++;
+    return first;
+  }
+
+  private boolean skipDollarQuoted(int start) {
+    Matcher quote = DOLLAR_QUOTE.matcher(text).region(start, text.length());
+    boolean isQuote = quote.lookingAt();
+    if (isQuote) {
+      skipPast(quote.group(), quote.end());
     }
-    String token = text.substring(start, at).toLowerCase(Locale.ROOT);
-    if (!isMySql && token.equals("e") && text.startsWith("'", at)) {
-      skipQuoted(text.charAt(at++), true);
-      return "'";
-    }
-    return token;
+    return isQuote;
+  }
+
+  /** Skips spaces and comments. Returns whether a token follows. */
+  private boolean skipSpaces() {
+    while (at < text.length() && skipSpace()) {}
+    return at < text.length();
   }
 
   /** Skips one space or comment, but no comment that MariaDB or MySQL executes. */
@@ -144,12 +186,12 @@ final class SqlScanner {
     }
   }
 
-  private void skipPast(String end, int from) {
-    int found = text.indexOf(end, from);
-    at = found < 0 ? text.length() : found + end.length();
+  private void skipPast(String closer, int from) {
+    int found = text.indexOf(closer, from);
+    at = found < 0 ? text.length() : found + closer.length();
   }
 
-  private static boolean isInWord(char each) {
+  static boolean isInWord(char each) {
     return each > 127 || each == '_' || each == '$' || Character.isLetterOrDigit(each);
   }
 }

@@ -78,8 +78,7 @@ final class SqlText {
       Pattern.compile(
           "create (?:or replace )?(?:definer .*?)?(?:procedure|function|trigger|event) ");
 
-  private static final Pattern CHANGE = Pattern.compile("(?i)\\b(?:insert|update|delete|merge)\\b");
-  private static final Pattern CALL = Pattern.compile("\\b(\\w++)[\"`]?\\s*+\\(");
+  private static final List<String> CHANGES = List.of("insert", "update", "delete", "merge");
 
   /** The keywords and functions before a parenthesis that show a query to be free of writes. */
   private static final Set<String> PURE =
@@ -96,6 +95,12 @@ final class SqlText {
   final List<Part> parts = new ArrayList<>();
 
   private final String text;
+
+  /** The result of {@link #callsUnknownFunction}, or null until it is needed. */
+  private Boolean hasUnknownCall;
+
+  /** The result of {@link #namesChange}, or null until it is needed. */
+  private Boolean hasChange;
 
   SqlText(String text, Dialect dialect) {
     this.text = text;
@@ -167,13 +172,58 @@ final class SqlText {
       return parts.size() > 1
           || Set.of(Kind.WRITE, Kind.DDL, Kind.WORK, Kind.OPAQUE).contains(kind);
     }
-    return CALL.matcher(text)
-        .results()
-        .anyMatch(call -> !PURE.contains(call.group(1).toLowerCase(Locale.ROOT)));
+    if (hasUnknownCall == null) {
+      hasUnknownCall = callsUnknownFunction();
+    }
+    return hasUnknownCall;
+  }
+
+  /**
+   * Reads backwards from each parenthesis, because a pattern would visit every word of the text.
+   */
+  private boolean callsUnknownFunction() {
+    for (int open = text.indexOf('('); open >= 0; open = text.indexOf('(', open + 1)) {
+      int end = open;
+      while (end > 0 && text.charAt(end - 1) <= ' ') {
+        end--;
+      }
+      if (end > 0 && (text.charAt(end - 1) == '"' || text.charAt(end - 1) == '`')) {
+        end--;
+      }
+      int start = end;
+      while (isInWord(text, start - 1)) {
+        start--;
+      }
+      if (start < end && !PURE.contains(text.substring(start, end).toLowerCase(Locale.ROOT))) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  /** Returns whether the text has the keyword of a change anywhere, even in a string. */
+  private boolean namesChange() {
+    if (hasChange == null) {
+      String lower = text.toLowerCase(Locale.ROOT);
+      hasChange = CHANGES.stream().anyMatch(keyword -> hasWord(lower, keyword));
+    }
+    return hasChange;
+  }
+
+  private static boolean hasWord(String text, String word) {
+    int at = text.indexOf(word);
+    while (at >= 0 && (isInWord(text, at - 1) || isInWord(text, at + word.length()))) {
+      at = text.indexOf(word, at + 1);
+    }
+    return at >= 0;
+  }
+
+  private static boolean isInWord(String text, int at) {
+    return at >= 0 && at < text.length() && SqlScanner.isInWord(text.charAt(at));
   }
 
   private Part classify(String head, Dialect dialect) {
-    if (head.startsWith("with ") && CHANGE.matcher(text).find()) {
+    if (head.startsWith("with ") && namesChange()) {
       return new Part(Kind.WRITE, null);
     }
     for (Kind each : Kind.values()) {

@@ -33,6 +33,11 @@ final class Transaction {
   /** The pinned acquisitions whose tickets this transaction presents. */
   private final List<Hold> ticketed = new ArrayList<>();
 
+  /** The tickets of the first {@link #joinedCount} of {@link #ticketed}, which only grows. */
+  private String joined = "";
+
+  private int joinedCount;
+
   /** The tickets that were in force at each savepoint, by its object or its name. */
   private final Map<Object, String> savepoints = new HashMap<>();
 
@@ -183,7 +188,11 @@ final class Transaction {
   }
 
   private void present() throws SQLException {
-    send(tickets());
+    if (joinedCount != ticketed.size()) {
+      joined = Grant.tickets(ticketed.stream().flatMap(hold -> hold.grants.stream()));
+      joinedCount = ticketed.size();
+    }
+    send(joined);
     count(ticketed);
   }
 
@@ -361,10 +370,6 @@ final class Transaction {
 
   void releaseLocks() {
     pins.values().forEach(Hold.Pin::end);
-  }
-
-  private String tickets() {
-    return Grant.tickets(ticketed.stream().flatMap(hold -> hold.grants.stream()));
   }
 
   /**

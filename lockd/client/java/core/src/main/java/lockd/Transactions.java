@@ -281,13 +281,18 @@ final class Transactions {
     try {
       return action.run();
     } catch (SQLException e) {
-      mutex.lock();
-      try {
-        open.failed(e);
-      } finally {
-        mutex.unlock();
-      }
+      noteFailure(e);
       throw e;
+    }
+  }
+
+  /** Notes the error of a call that sends no statement. */
+  void noteFailure(SQLException error) {
+    mutex.lock();
+    try {
+      open.failed(error);
+    } finally {
+      mutex.unlock();
     }
   }
 

@@ -2,8 +2,10 @@ package lockd;
 
 import static lockd.Interpreter.send;
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.zaxxer.hikari.HikariDataSource;
 import java.io.ByteArrayInputStream;
@@ -15,6 +17,7 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.Statement;
 import java.sql.Types;
 import java.util.List;
 import javax.sql.rowset.serial.SerialBlob;
@@ -116,6 +119,41 @@ class IndirectPathsTest {
     send(db, "declare jobs cursor for select 1");
     var cursor = (ResultSet) firstRow(db, "select 'jobs'::refcursor").getObject(1);
     assertSame(db, cursor.getStatement().getConnection());
+  }
+
+  @Test
+  void failedFetchPreventsTheCommit() throws Exception {
+    db.setAutoCommit(false);
+    try (Guard guard = client.exclusive(name).acquire();
+        Statement query = db.createStatement()) {
+      send(db, "insert into unguarded (id) values (" + id + ")");
+      query.setFetchSize(1);
+      ResultSet rows = query.executeQuery("select 1 / (2 - n) from generate_series(1, 2) n");
+      assertTrue(rows.next());
+      assertEquals("22012", assertThrows(SQLException.class, rows::next).getSQLState());
+      assertThrows(SQLException.class, db::commit);
+    }
+  }
+
+  @Test
+  void gettersReturnTheDriversValuesByPositionAndByLabel() throws Exception {
+    ResultSet row = firstRow(db, "select true a, 2 b, 3000000000 c, 0.5 d, 'e' e, null::int f");
+    List<Object> values = List.of(true, 2, 3_000_000_000L, 0.5, "e");
+    assertEquals(
+        values,
+        List.of(
+            row.getBoolean(1), row.getInt(2), row.getLong(3), row.getDouble(4), row.getString(5)));
+    assertEquals(
+        values,
+        List.of(
+            row.getBoolean("a"),
+            row.getInt("b"),
+            row.getLong("c"),
+            row.getDouble("d"),
+            row.getString("e")));
+    assertFalse(row.wasNull());
+    assertTrue(row.getInt("f") == 0 && row.wasNull());
+    assertFalse(row.next());
   }
 
   @Test
