@@ -28,6 +28,9 @@ export type Step = Exclude<Effect, 'ddl' | 'mode' | 'opaque'> | 'committing';
 /** The number of characters that are read of a statement, without its comments. */
 const HEAD_MAX = 200;
 
+/** The length of a prefix that has a statement's whole head, unless long comments come first. */
+const PREFIX_LENGTH = 2 * HEAD_MAX;
+
 /** The first match decides. Heads are in lower case, with single spaces. */
 const COMMON: [RegExp, Effect][] = [
   [/^(commit|rollback) prepared\b/, 'work'],
@@ -68,8 +71,31 @@ const CERTAIN_END = /^(commit|rollback|abort)( work| transaction)?( and( no)? ch
 
 /** Semicolons, and the beginnings of comments and quoted text. */
 const POSTGRES_MARK =
-  /[;'"]|--|\/\*|(?<![\w$])(e'|\$([a-z_\P{ASCII}][\w\P{ASCII}]*)?\$)|\bbegin\s+atomic\b/giu;
+  /[;'"]|--|\/\*|(?<![\w$\x80-\uffff])(?:e'|\$(?:[a-z_\x80-\uffff][\w\x80-\uffff]*)?\$|begin\s+atomic\b)/gi;
 const MYSQL_MARK = /[;'"`#]|--(?=\s)|\/\*(?!M?!)/g;
+
+/**
+ * The tokens that matter after a mark, if a search for the same mark would not find its end. A single
+ * character or the end of a comment closes the mark.
+ */
+const POSTGRES_STOPS: Record<string, RegExp> = {
+  "e'": /\\.|''?/gs,
+  '--': /[\n\r]/g,
+  '/*': /\/\*|\*\//g,
+};
+const MYSQL_STOPS: Record<string, RegExp> = {
+  "'": /\\.|''?/gs,
+  '"': /\\.|""?/gs,
+  '--': /\n/g,
+  '#': /\n/g,
+  '/*': /\*\//g,
+};
+
+/**
+ * A run of strings without escapes, and of the plain text before each, as in a bulk insert. The
+ * bound limits the matcher's stack.
+ */
+const PLAIN_STRINGS = /(?:[^;'"`$#/-]*'[^'\\]*'(?!')){1,1000}/y;
 
 export class Script {
   readonly heads: string[];
@@ -148,6 +174,23 @@ function stepOf(effect: Effect, head: string, isMysql: boolean): Step {
 
 /** Returns at least one head, since a prepared statement of pg may come without its text. */
 function headsOf(text: string, isMysql: boolean): string[] {
+  if (text.length > PREFIX_LENGTH && !mayHaveSeveral(text)) {
+    const [head = ''] = split(text.slice(0, PREFIX_LENGTH), isMysql);
+    // A full head may have lost a space at each end.
+    if (head.length >= HEAD_MAX - 2) {
+      return [head];
+    }
+  }
+  return split(text, isMysql);
+}
+
+/** Returns whether anything but blanks and semicolons follows the first semicolon. */
+function mayHaveSeveral(text: string): boolean {
+  const first = text.indexOf(';');
+  return first >= 0 && /[^;\s]/.test(text.slice(first));
+}
+
+function split(text: string, isMysql: boolean): string[] {
   const marks = isMysql ? MYSQL_MARK : POSTGRES_MARK;
   const lastSemicolon = text.lastIndexOf(';');
   const heads: string[] = [];
@@ -167,6 +210,11 @@ function headsOf(text: string, isMysql: boolean): string[] {
     head = '';
   };
   for (let at = 0; at < text.length && (at <= lastSemicolon || head.length < HEAD_MAX); ) {
+    // In a definition, the plain text may have a `BEGIN ATOMIC`.
+    if (head.length === HEAD_MAX && !/^ ?create/i.test(head)) {
+      PLAIN_STRINGS.lastIndex = at;
+      at = PLAIN_STRINGS.test(text) ? PLAIN_STRINGS.lastIndex : at;
+    }
     marks.lastIndex = at;
     const { 0: mark = ';', index = text.length } = marks.exec(text) ?? ({} as RegExpExecArray);
     append(text.slice(at, index));
@@ -186,23 +234,18 @@ function headsOf(text: string, isMysql: boolean): string[] {
 
 /** Returns the position after the comment or quoted text that `mark` has opened. */
 function endOf(mark: string, text: string, from: number, isMysql: boolean): number {
-  const isEscapeString = /^e'/i.test(mark);
-  const closer = isEscapeString ? "'" : ({ '--': '\n', '#': '\n', '/*': '*/' }[mark] ?? mark);
-  const hasEscapes = isEscapeString || (isMysql && (mark === "'" || mark === '"'));
-  for (let at = from, depth = 1; at < text.length; at++) {
-    if (hasEscapes && (text[at] === '\\' || text.startsWith(closer + closer, at))) {
-      at += 1;
-    } else if (mark === '/*' && !isMysql && text.startsWith(mark, at)) {
-      depth += 1;
-      at += 1;
-    } else if (mark === '--' && !isMysql && text[at] === '\r') {
-      return at + 1;
-    } else if (text.startsWith(closer, at)) {
-      if (--depth === 0) {
-        return at + closer.length;
-      }
-      at += 1;
-    }
+  const stops = (isMysql ? MYSQL_STOPS : POSTGRES_STOPS)[mark.toLowerCase()];
+  if (stops === undefined) {
+    const closer = text.indexOf(mark, from);
+    return closer < 0 ? text.length : closer + mark.length;
   }
-  return text.length;
+  stops.lastIndex = from;
+  for (let depth = 1; depth > 0; ) {
+    const stop = stops.exec(text)?.[0];
+    if (stop === undefined) {
+      return text.length;
+    }
+    depth += Number(stop === '/*') - Number(stop === '*/' || stop.length === 1);
+  }
+  return stops.lastIndex;
 }

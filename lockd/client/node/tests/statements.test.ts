@@ -12,11 +12,13 @@ const rows = readLines('statements.txt').map((line) => {
   return { servers, effects: effects.split(','), sql };
 });
 
+function rowsFor(isMysql: boolean): typeof rows {
+  return rows.filter((it) => it.servers === 'all' || (it.servers !== 'postgres') === isMysql);
+}
+
 for (const isMysql of [false, true]) {
   test(`the classifier agrees with the table for ${isMysql ? 'MySQL' : 'PostgreSQL'}`, () => {
-    const own = rows.filter(
-      (it) => it.servers === 'all' || (it.servers !== 'postgres') === isMysql,
-    );
+    const own = rowsFor(isMysql);
     assert(own.length > 0);
     for (const { effects, sql } of own) {
       const script = new Script(sql, isMysql);
@@ -36,4 +38,29 @@ test('only a whole COMMIT, ROLLBACK or ABORT is a certain end', () => {
   const ends = ['COMMIT', 'select 1; /* a */ rollback work;', 'ABORT', 'commit and chain'];
   const others = ['END', 'commit = ?', 'ROLLBACK TO a', "SELECT ';commit;'"];
   assert.deepEqual([...ends, ...others].filter(isCertain), ends);
+});
+
+const LONG = `INSERT INTO t VALUES ${"(1, 'a; COMMIT'), ".repeat(1500)}`;
+
+for (const isMysql of [false, true]) {
+  test(`a long text of ${isMysql ? 'MySQL' : 'PostgreSQL'} has the effects of its parts`, () => {
+    const effectsOf = (sql: string) => new Script(sql, isMysql).effects;
+    for (const { sql } of rowsFor(isMysql)) {
+      const effects = effectsOf(sql);
+      assert.deepEqual(effectsOf(`${LONG}(2, '');${sql}`), ['work', ...effects], sql);
+      assert.deepEqual(effectsOf(`/*${' a'.repeat(500)}*/${sql}\n;`), effects, sql);
+    }
+    const quoted = isMysql
+      ? ["'\\'; END'", `"'; END"`, "`'; END`", "# '; END\n", "-- '; END\n"]
+      : ["E'a''\\'; END'", "'\\'", `"'; END"`, "$a$'; END$a$", "/* /* */ '; END */", 'é$a$'];
+    for (const part of quoted) {
+      assert.deepEqual(effectsOf(`${LONG}${part}, 'b'; COMMIT;`), ['work', 'commit'], part);
+    }
+    assert.deepEqual(effectsOf(`DELETE FROM t WHERE a IN (${'1, '.repeat(500)}1);\n`), ['work']);
+  });
+}
+
+test('the END of a function with a long signature is no commit', () => {
+  const sql = `CREATE FUNCTION f(${'a int, '.repeat(50)}b text = 'b') BEGIN ATOMIC SELECT 'a'; END`;
+  assert.deepEqual(new Script(sql, false).effects, ['ddl']);
 });

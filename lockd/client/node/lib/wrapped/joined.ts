@@ -19,7 +19,7 @@ export class Joined implements Keeper {
   /** The time of the last answer; missing while a statement is in flight. */
   idleSince: number | undefined;
 
-  #presented: string[] = [];
+  #presented = new Set<string>();
   /** The presented tickets that no rollback to a savepoint can remove. */
   #firm: string[] = [];
   readonly #counted = new Set<Grant>();
@@ -43,16 +43,19 @@ export class Joined implements Keeper {
   }
 
   lacksTickets(): boolean {
-    return this.tickets().some((it) => !this.#presented.includes(it));
+    const isMissing = (ticket: string) => !this.#presented.has(ticket);
+    return (
+      this.explicit.some(isMissing) || [...this.grants].some((it) => it.tickets.some(isMissing))
+    );
   }
 
   notePresented(tickets: string[]): void {
-    this.#presented = tickets;
+    this.#presented = new Set(tickets);
     this.#firm = this.hasSavepoint ? this.#firm.filter((it) => tickets.includes(it)) : tickets;
   }
 
   noteUndo(): void {
-    this.#presented = this.#firm;
+    this.#presented = new Set(this.#firm);
   }
 
   noteWork(): void {
@@ -71,7 +74,9 @@ export class Joined implements Keeper {
       grant.hasSeenWork = true;
     }
     for (const [at, grant] of all.entries()) {
-      const reason = grant.held.loss() ?? releaseOf(bound[at]);
+      // Most locks are both the caller's and the transaction's, and each question is a native call.
+      const loss = all.indexOf(grant) === at ? grant.held.loss() : null;
+      const reason = loss ?? releaseOf(bound[at]);
       if (reason !== null) {
         throw refusal(grant, reason, all);
       }

@@ -50,7 +50,7 @@ export function gated(query: Method, run: Run): Method {
     const callback = [...rest, config.callback].find((it) => typeof it === 'function');
     const values = typeof rest[0] === 'function' ? undefined : captured(rest[0]);
     const own = capturedStatement(given);
-    const sent = run(config.text ?? '', async () => await query(own, values));
+    const sent = run(config.text ?? '', () => query(own, values) as Promise<unknown>);
     if (callback === undefined) {
       return sent;
     }

@@ -56,6 +56,11 @@ export function retake(origin: Origin, wants: Wants, atMost?: number): Grant | u
   return grant;
 }
 
+/** Returns whether the grant was taken again while transactions kept the lock. */
+export function isRetaken(grant: Grant): boolean {
+  return earlierKeepers.has(grant);
+}
+
 /** Waits until no transaction but `own` has uncommitted work from an earlier hold of the lock. */
 export async function awaitKeepers(grant: Grant, own: Keeper): Promise<void> {
   for (const keeper of earlierKeepers.get(grant) ?? []) {

@@ -35,7 +35,7 @@ import {
   requireWholeTransactions,
   unfenceable,
 } from './refusing.js';
-import { awaitKeepers } from './retaking.js';
+import { awaitKeepers, isRetaken } from './retaking.js';
 
 /** A driver's own calls on one connection. */
 export interface Wire {
@@ -206,7 +206,7 @@ export class Session {
     if (script.hasOnly('rollback', 'undo', 'setting')) {
       return;
     }
-    for (const grant of call.bound) {
+    for (const grant of call.bound.filter(isRetaken)) {
       await awaitKeepers(grant, joined);
     }
     // No `await` may separate this decision from `keep`, or the block could end between them.
@@ -244,6 +244,11 @@ export class Session {
     }
     for (const grant of newcomers) {
       joined.keep(grant);
+    }
+    if (this.#isOpen && this.#isScopeChecked && !joined.lacksTickets()) {
+      // The tickets are in place. Skip `#enter`, because async contexts make each promise costly.
+      joined.noteWork();
+      return;
     }
     try {
       await this.#enter(call);
