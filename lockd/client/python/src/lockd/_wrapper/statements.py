@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 # Enough words to tell `ROLLBACK WORK AND NO CHAIN`, or a routine with a definer.
 KEYWORDS_MAX = 12
+# The tokens that one match skips. Each of them takes memory until the match ends.
+SKIPPED_TOKENS_MAX = 1000
 
 
 class Kind(enum.Enum):
@@ -46,18 +48,35 @@ HARMLESS = (Kind.BEGIN, Kind.ROLLBACK, Kind.SETTING, Kind.MODE, Kind.MAY_DROP_TI
 _SAFE_IN_SCRIPTS = (Kind.WRITE, Kind.QUERY, Kind.SAVEPOINT, Kind.LOCK, Kind.SETTING)
 
 _COMMENT_BRACKETS = re.compile(r"/\*|\*/")
+# The characters that can follow a text's last statement.
+_TRAILING = "; \t\r\n"
+# A run of whole words and operators, without a character that can begin a quote or a comment.
+_UNQUOTED = r"""[^;'"`$\#/-]*[^\w;'"`$\#/-]"""
+
+# The first words of most statements. They mean the same in each dialect, except in MySQL's
+# `SELECT @variable`.
+_WRITES = ("insert", "update", "delete")
+_ORDINARY = re.compile(rf"\s*(?:(?P<write>{'|'.join(_WRITES)})|select)\s", re.IGNORECASE | re.ASCII)
 
 
 class Dialect:
     def __init__(self, tokens: str, compound: str, other: Kind, **kinds: str) -> None:
         """`compound` matches the keywords of a statement whose body contains semicolons."""
         self._tokens = re.compile(tokens, re.DOTALL | re.VERBOSE)
+        rest = rf"(?:{_UNQUOTED} | (?!;|/\*)(?:{tokens}|.)){{0,{SKIPPED_TOKENS_MAX}}}"
+        self._rest = re.compile(rest, re.DOTALL | re.VERBOSE)
         self._compound = re.compile(compound)
         self._other = other
         self._kinds = re.compile("|".join(f"(?P<{name}>{it}) " for name, it in kinds.items()))
 
     def kinds(self, text: str) -> list[Kind]:
         """Return the kind of each statement in the text."""
+        text = text.rstrip(_TRAILING)
+        if ";" not in text and (found := _ORDINARY.match(text)):
+            if found["write"]:
+                return [Kind.WRITE]
+            if "@" not in text:
+                return [Kind.QUERY]
         return list(map(self._kind, self._heads(text)))
 
     def first_kind(self, text: str) -> Kind | None:
@@ -69,10 +88,11 @@ class Dialect:
 
     def _heads(self, text: str) -> Iterator[str]:
         """Yield the first words of each statement, each followed by a space."""
-        is_single = ";" not in text
+        last_semicolon = text.rfind(";")
         words: list[str] = []
         previous, is_in_body = "", False
-        for word in self._words(text):
+        word, at = self._next_word(text, 0)
+        while word:
             # PostgreSQL's `BEGIN ATOMIC .. END` has semicolons between its statements.
             if (previous, word) == ("begin", "atomic") and words[0] == "create":
                 is_in_body = True
@@ -80,29 +100,51 @@ class Dialect:
                 is_in_body = False
             previous = word
             if word != ";" or is_in_body:
-                # A statement about variables may call a function anywhere.
-                if len(words) < KEYWORDS_MAX or words[0] == "set" or words[1] == "@":
+                if _needs_more(words):
                     words.append(word)
-                elif is_single:
+                elif at > last_semicolon:
                     break
+                elif words[0] != "create" and (rest := self._rest.match(text, at)):
+                    at = rest.end()
             elif words:
                 yield (head := " ".join([*words, ""]))
                 if self._compound.match(head):
                     return
                 words = []
+            word, at = self._next_word(text, at)
         if words:
             yield " ".join([*words, ""])
 
-    def _words(self, text: str) -> Iterator[str]:
-        at = 0
+    def _next_word(self, text: str, at: int) -> tuple[str, int]:
+        """Return the next word outside quotes and comments, or `""`, and the position behind it."""
         while token := self._tokens.search(text, at):
             at = token.end()
             if token.lastgroup == "word":
-                yield token[0].lower()
-            elif token.lastgroup == "nesting":
-                depth = 1
-                while depth and (bracket := _COMMENT_BRACKETS.search(text, at)):
-                    at, depth = bracket.end(), depth + (1 if bracket[0] == "/*" else -1)
+                return token[0].lower(), at
+            depth = int(token.lastgroup == "nesting")
+            while depth and (bracket := _COMMENT_BRACKETS.search(text, at)):
+                at, depth = bracket.end(), depth + (1 if bracket[0] == "/*" else -1)
+        return "", at
+
+
+def _needs_more(words: list[str]) -> bool:
+    """Return whether a further word can change the kind of a statement that begins so."""
+    if not words:
+        return True
+    if words[0] == "select":
+        return words[1:2] in ([], ["@"])
+    # A statement about variables may call a function anywhere.
+    return words[0] == "set" or (len(words) < KEYWORDS_MAX and words[0] not in _WRITES)
+
+
+def is_postgres_write(text: str) -> bool:
+    """Return true only if a text begins with a write, and no later statement can make it unsafe.
+
+    This spares a generated batch the search for its quotes: a semicolon inside them can only cause
+    a needless `False`.
+    """
+    found = _ORDINARY.match(text)
+    return bool(found and found["write"]) and not _MAY_CONTROL_POSTGRES.search(text)
 
 
 def combined(kinds: list[Kind]) -> Kind:
@@ -129,6 +171,11 @@ POSTGRES = Dialect(
     MAY_DROP_TICKETS="rollback(?: work| transaction)? to|reset all|(?:re)?set(?: local)? fence",
     ROLLBACK="rollback|abort",
     SETTING="set|reset|show|release|discard|deallocate|close|listen|unlisten",
+)
+
+# A semicolon before a comment, or before the first word of a kind above that is unsafe in scripts.
+_MAY_CONTROL_POSTGRES = re.compile(
+    r";\s*(?:--|/\*|abort|begin|commit|end|prepare|reset|rollback|set|start)", re.IGNORECASE
 )
 
 MYSQL = Dialect(
