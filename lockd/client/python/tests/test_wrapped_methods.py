@@ -9,6 +9,7 @@ import asyncio
 import re
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import cached_property
+from operator import attrgetter
 
 import aiomysql
 import asyncmy
@@ -47,11 +48,16 @@ FETCHES = {"fetchall", "fetchmany", "fetchone"}
 
 def unreviewed(value):
     """Return the driver's methods that the wrapper neither overrides nor refuses."""
-    own = {name for it in type(value).__mro__ if "lockd." in it.__module__ for name in vars(it)}
+    classes = [vars(it) for it in type(value).__mro__ if "lockd." in it.__module__]
+    own = {name for it in classes for name, member in it.items() if not is_forwarded(member)}
     refusal = getattr(value, "lockd_refusal", lambda _: None)
     kind = value.__class__
     methods = {it for it in dir(kind) if it[0].islower() and callable(getattr(kind, it))}
     return {it for it in methods - own if not (HARMLESS.fullmatch(it) or refusal(it))}
+
+
+def is_forwarded(member):
+    return isinstance(member, property) and isinstance(member.fget, attrgetter)
 
 
 def refused():

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from operator import attrgetter
 from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary
 
-from lockd._context import Ending, bound, in_force, is_unlocked_allowed
+from lockd._context import Ending, bound, in_force, is_covered_by, is_unlocked_allowed
 from lockd._errors import NoLock, Outcome, lock_lost
 from lockd._hold import first_reason, release_all
 from lockd._waiting import current_actor
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
     from lockd._errors import LockLost
     from lockd._hold import Hold
+
+_LOSS = attrgetter("lost.reason")
 
 _RELEASED = "it was released before this work ended"
 _FAILED = (
@@ -46,13 +49,17 @@ class Joined:
         self._actor: asyncio.Task[object] | threading.Thread | None = None
 
     def join(self, holds: Iterable[Hold], *, pins: bool = True) -> None:
-        self._actor = current_actor()
+        self.note_actor()
         for hold in holds:
             if hold not in self.holds:
                 self.holds.append(hold)
                 hold.has_joined_pool = True
                 if pins and not hold.is_inherited:
                     hold.pin(self)
+
+    def note_actor(self) -> None:
+        """Make the running thread or task the owner of the transaction."""
+        self._actor = current_actor()
 
     def leave(self) -> list[Hold]:
         """Return the locks that are due for release."""
@@ -113,6 +120,16 @@ class Carried(Joined):
         active = [it for it in self.guests if it.holds]
         self.guests = WeakKeyDictionary(dict.fromkeys([*active, guest]))
 
+    def has_callers_locks(self) -> bool:
+        """Return true only if `wanted` would return the presented locks, and they are in force."""
+        holds = self.holds
+        if self.is_in_doubt or not holds or holds != self.presented:
+            return False
+        if self.guests and any(it not in holds for guest in self.guests for it in guest.holds):
+            return False
+        # A forked process sees its parent's locks as lost here, and so takes the full check.
+        return is_covered_by(holds) and not any(map(_LOSS, holds))
+
     def wanted(self) -> list[Hold]:
         """Return the locks for the caller's next statement, or refuse that statement."""
         bindings = bound()
@@ -122,6 +139,8 @@ class Carried(Joined):
             hold.has_seen_work = True
         self._check_not_lost(holds)
         for binding in bindings:
+            if binding.is_running:
+                continue
             # Read `ending` after `is_released`. Another thread sets them in the opposite order, so
             # a block that has ended normally is never mistaken for a plain release.
             is_released, ending = binding.is_released, binding.ending
@@ -176,7 +195,7 @@ class Carried(Joined):
     def _check_not_lost(self, holds: list[Hold]) -> None:
         for hold in holds:
             # A forked process does not hear from the cell, so it leaves this check to the gateway.
-            if not hold.is_inherited and (reason := hold.lost.reason) is not None:
+            if (reason := hold.lost.reason) is not None and not hold.is_inherited:
                 self.has_met_loss = True
                 advice = ", so call its `release()`" if hold.binding else ""
                 raise refusal([hold], reason + advice)

@@ -11,6 +11,7 @@ import mmap
 import weakref
 from contextlib import contextmanager
 from contextvars import ContextVar
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from lockd._decorator import run_within
@@ -26,6 +27,9 @@ F = TypeVar("F", bound="Callable[..., Any]")
 
 _BOUND: ContextVar[tuple[Binding, ...]] = ContextVar("lockd_locks", default=())
 _IS_MARKED: ContextVar[bool] = ContextVar("lockd_without_locks", default=False)
+# Serves only for its tokens, which recognize a context. A token of `_BOUND` would keep a copy of
+# all outer bindings for each block.
+_PROBE: ContextVar[None] = ContextVar("lockd_probe")
 
 # Functions that let a lock join an ORM's unflushed changes before its block ends.
 on_unbind: list[Callable[[Hold], None]] = []
@@ -57,7 +61,14 @@ class Binding:
         self._shared_ending: mmap.mmap | None = None
         self._actor = weakref.ref(current_actor())
         self._has_ended_elsewhere = False
-        self._token = _BOUND.set((*_kept_beside(hold), self))
+        # True only if the block is open and its lock unreleased. Searches skip such a binding.
+        self.is_running = True
+        # Register before the check, so that a release in another thread is never missed.
+        hold.running.add(self)
+        if self.is_released or hold.is_inherited:
+            self.stop()
+        self._token = _PROBE.set(None)
+        _BOUND.set(_kept_beside(hold) + (self,))  # noqa: RUF005 (unpacking copies twice)
 
     @property
     def is_released(self) -> bool:
@@ -75,7 +86,7 @@ class Binding:
 
     @property
     def has_ended(self) -> bool:
-        return self.is_released or self.ending is not Ending.NONE
+        return not self.is_running and (self.is_released or self.ending is not Ending.NONE)
 
     def has_lapsed(self, *, strict: bool) -> bool:
         """Return whether the work that has inherited this binding is ordinary work again."""
@@ -99,7 +110,13 @@ class Binding:
             self._end(Ending.FAILED)
             raise
 
+    def stop(self) -> None:
+        """Note that the block may have ended, so that each search examines this binding."""
+        self.is_running = False
+        self.hold.running.discard(self)
+
     def _end(self, ending: Ending) -> None:
+        self.stop()
         self._ending = ending
         if self._shared_ending is not None and not self.hold.is_inherited:
             self._shared_ending[0] = ending
@@ -115,11 +132,12 @@ class Binding:
         return not (self._has_ended_elsewhere and self._actor() is current_actor())
 
     def close(self) -> None:
-        # Blocks may end out of order, so the token serves only to recognize the context.
-        others = tuple(it for it in _BOUND.get() if it is not self)
-        self._has_ended_elsewhere = self not in _BOUND.get()
+        self.stop()
+        bindings = _BOUND.get()
+        others = _without(bindings, self)
+        self._has_ended_elsewhere = others is bindings
         try:
-            _BOUND.reset(self._token)
+            _PROBE.reset(self._token)
         except ValueError:
             self._has_ended_elsewhere = True
         _BOUND.set(others)
@@ -130,13 +148,30 @@ class Binding:
 
 def bound() -> list[Binding]:
     """Return the running code's locks, except shared ones and those whose block ended normally."""
-    writing = (it for it in _BOUND.get() if it.applies() and it.hold.permits_writes)
-    return [it for it in writing if it.ending is not Ending.NORMAL]
+    return [
+        it
+        for it in _BOUND.get()
+        if it.hold.permits_writes
+        and (it.is_running or (it.applies() and it.ending is not Ending.NORMAL))
+    ]
+
+
+def is_covered_by(holds: list[Hold]) -> bool:
+    """Return whether all of the context's blocks are running, and need no lock besides these."""
+    known = set(holds)
+    for binding in _BOUND.get():
+        if not binding.is_running or (binding.hold not in known and binding.hold.permits_writes):
+            return False
+    return True
 
 
 def in_force(*, strict: bool) -> Iterator[Binding]:
     """Yield the blocks that the running code is in, and the ended ones that still refuse it."""
-    return (it for it in _BOUND.get() if it.applies() and not it.has_lapsed(strict=strict))
+    return (
+        it
+        for it in _BOUND.get()
+        if it.is_running or (it.applies() and not it.has_lapsed(strict=strict))
+    )
 
 
 def is_unlocked_allowed(*, strict: bool) -> bool:
@@ -145,7 +180,7 @@ def is_unlocked_allowed(*, strict: bool) -> bool:
 
 def runs_unfenced(*, strict: bool) -> bool:
     """Return whether a pool passes the running code's statements on as they are."""
-    if bindings := list(in_force(strict=strict)):
+    if _BOUND.get() and (bindings := list(in_force(strict=strict))):
         return not any(it.hold.permits_writes or it.has_ended for it in bindings)
     return is_unlocked_allowed(strict=strict)
 
@@ -160,27 +195,43 @@ def forget_ended() -> None:
     _BOUND.set(tuple(it for it in _BOUND.get() if not it.ending))
 
 
-def _kept_beside(hold: Hold) -> list[Binding]:
+def _without(bindings: tuple[Binding, ...], binding: Binding) -> tuple[Binding, ...]:
+    """Return the other bindings, or the same tuple if it lacks this one."""
+    if bindings and bindings[-1] is binding:
+        return bindings[:-1]
+    try:
+        at = bindings.index(binding)
+    except ValueError:
+        return bindings
+    return bindings[:at] + bindings[at + 1 :]
+
+
+def _kept_beside(hold: Hold) -> tuple[Binding, ...]:
     """Return the context's bindings, without the ended ones that a new lock replaces.
 
     A lost lock stays while its block runs. Otherwise a reentrant function would write for the stale
     job under a fresh grant.
     """
-    bindings = [it for it in _BOUND.get() if it.applies()]
-    ended = [it for it in bindings if it.has_ended]
-    if not ended:
-        return bindings
-    held = set(hold.tokens).union(*(it.hold.tokens for it in bindings if it not in ended))
-    replaced = [it for it in ended if held.issuperset(it.hold.tokens)]
+    bindings = _BOUND.get()
+    stopped = [it for it in bindings if not it.is_running]
+    dropped = {it for it in stopped if not it.applies()}
+    ended = [it for it in stopped if it not in dropped and it.has_ended]
+    for binding in ended:
+        if all(it in hold.tokens or _is_held(it, bindings) for it in binding.hold.tokens):
+            dropped.add(binding)
     # A chain of tasks would collect normally ended blocks without bound. Keep the first of those
     # that every pool refuses, and the first of those that only a strict pool refuses.
-    normal = [it for it in ended if it.ending is Ending.NORMAL and it not in replaced]
+    normal = [it for it in ended if it.ending is Ending.NORMAL and it not in dropped]
     refusing = [
         next((it for it in normal if not it.has_lapsed(strict=strict)), None)
         for strict in (True, False)
     ]
-    replaced += [it for it in normal if it not in refusing]
-    return [it for it in bindings if it not in replaced]
+    dropped.update(it for it in normal if it not in refusing)
+    return tuple(filterfalse(dropped.__contains__, bindings)) if dropped else bindings
+
+
+def _is_held(name: str, bindings: tuple[Binding, ...]) -> bool:
+    return any(name in it.hold.tokens and it.applies() and not it.has_ended for it in bindings)
 
 
 @contextmanager

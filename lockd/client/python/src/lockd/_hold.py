@@ -6,6 +6,7 @@ import asyncio
 import base64
 import contextlib
 import mmap
+import os
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
@@ -78,6 +79,8 @@ class Hold:
         self.request: object = None
         # The binding that `acquire()` has made, which lasts until the release.
         self.binding: Binding | None = None
+        # The bindings of all blocks that are running under this lock, including lent ones.
+        self.running: set[Binding] = set()
         self._generation = _lockd.generation()
         # A byte of shared memory, which tells forked processes of the release.
         self._shared_end: mmap.mmap | None = None
@@ -110,8 +113,12 @@ class Hold:
         return None if value is None else Reason(value)
 
     @cached_property
+    def writing_tickets(self) -> list[str]:
+        return [it for it in self.held.ticket.split() if not _is_shared(it)]
+
+    @cached_property
     def permits_writes(self) -> bool:
-        return not all(map(is_shared, self.held.ticket.split()))
+        return bool(self.writing_tickets)
 
     @property
     def is_inherited(self) -> bool:
@@ -139,6 +146,10 @@ class Hold:
         self.expose()
         if self._shared_end is None:
             self._shared_end = mmap.mmap(-1, 1)
+
+    def stop_bindings(self) -> None:
+        for binding in self.running.copy():
+            binding.stop()
 
     def has_ended(self, turn: int) -> bool:
         """Return whether the program has released the lock since it took it in this turn."""
@@ -213,6 +224,7 @@ class Hold:
     def _begin_release(self) -> bool:
         """Return whether the caller must now release the lock and await the confirmation."""
         self.is_released = True
+        self.stop_bindings()
         _UNRELEASED.discard(self)
         if self.is_inherited:
             return False
@@ -270,7 +282,7 @@ class Hold:
         return found is None or all(it.token != self.tokens[self.name] for it in found.holders)
 
 
-def is_shared(ticket: str) -> bool:
+def _is_shared(ticket: str) -> bool:
     return base64.urlsafe_b64decode(ticket.partition(".")[2] + "==")[_MODE_AT] == _SHARED
 
 
@@ -311,6 +323,15 @@ def check_not_deferred(session: Session, names: Iterable[str]) -> None:
                 f"lock {hold.name} is kept until the enclosing transaction ends, because it has "
                 "fenced work there: acquire it once for the whole transaction"
             )
+
+
+def _stop_inherited() -> None:
+    """Make a forked process examine its parent's blocks, which end without telling it."""
+    for hold in _UNRELEASED.copy():
+        hold.stop_bindings()
+
+
+os.register_at_fork(after_in_child=_stop_inherited)
 
 
 # The two release functions below ignore errors: the transaction is over, so a lock loss that they

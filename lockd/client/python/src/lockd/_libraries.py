@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from functools import lru_cache
 
 from lockd._errors import InvalidArgument
 
@@ -25,7 +26,13 @@ LOWEST = {
 def package_of(value: object) -> str | None:
     """Return the supported library that the class of a connection or error comes from."""
     # Unlike `type`, `__class__` sees through the proxies of tracers.
-    packages = (kind.__module__.partition(".")[0] for kind in value.__class__.__mro__)
+    kind: type = value.__class__
+    return _package_of_class(kind)
+
+
+@lru_cache
+def _package_of_class(kind: type) -> str | None:
+    packages = (it.__module__.partition(".")[0] for it in kind.__mro__)
     return next((it for it in packages if it in LOWEST or it in MYSQL), None)
 
 

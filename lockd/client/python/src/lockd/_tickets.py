@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from lockd._hold import is_shared
 from lockd._refusals import no_gateway
 
 if TYPE_CHECKING:
@@ -36,8 +35,8 @@ def presentable(holds: Iterable[Hold]) -> Secret:
     """
     # A reentrant lock has the same token in each of its holds.
     real = {(hold.name, hold.tokens[hold.name]): hold for hold in holds if not hold.is_test}
-    tickets = [ticket for hold in real.values() for ticket in hold.held.ticket.split()]
-    return Secret(" ".join([it for it in tickets if not is_shared(it)] or tickets))
+    tickets = [ticket for hold in real.values() for ticket in hold.writing_tickets]
+    return Secret(" ".join(tickets or [hold.held.ticket for hold in real.values()]))
 
 
 def accepted_passes(setting: str) -> Secret:

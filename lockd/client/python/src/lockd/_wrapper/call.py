@@ -39,7 +39,7 @@ class Call:
         self.is_short = False
         # Keeps the locks while their tickets are presented, because their blocks may end meanwhile.
         self.reserved = Joined()
-        self._has_turn = self._is_settled = False
+        self._has_turn = self._is_settled = self._continues = False
 
     def run(self, action: Callable[[], T]) -> T:
         fence = self._fence
@@ -92,8 +92,7 @@ class Call:
         try:
             if fence.unsettled:
                 await fence.unsettled.settle(None)
-            if fence.is_needed():
-                self.kind = fence.kind_of(self.statement)
+            if self._begin():
                 await fence.before(self)
         except BaseException as error:
             await self.settle(error)
@@ -102,9 +101,7 @@ class Call:
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
         fence = self._fence
         try:
-            if error is None:
-                fence.observe(self.statement)
-            if self.kind is not None:
+            if self._end(error):
                 await fence.after(self, error)
         except BaseException as failure:
             await self.settle(failure)
@@ -113,11 +110,38 @@ class Call:
             await self.settle(error)
         self._end_turn()
 
+    # The next two methods spare most calls the cost of a coroutine. If they raise an exception,
+    # their callers settle the call.
+
     def __enter__(self) -> None:
-        run(self.__aenter__())
+        fence = self._fence
+        if fence.wire.is_async or fence.unsettled:
+            run(self.__aenter__())
+        elif self._begin():
+            run(fence.before(self))
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        run(self.__aexit__(kind, error, traceback))
+        if self._has_turn or error is not None:
+            run(self.__aexit__(kind, error, traceback))
+        elif self._end(None):
+            run(self._fence.after(self, None))
+
+    def _begin(self) -> bool:
+        """Classify the statement, and return whether it needs the fence's `before`."""
+        fence = self._fence
+        if not fence.is_needed():
+            return False
+        self.kind = fence.kind_of(self.statement)
+        self._continues = fence.try_continue(self.kind)
+        return not self._continues
+
+    def _end(self, error: BaseException | None) -> bool:
+        """Note the driver's result, and return whether the call needs the fence's `after`."""
+        if error is None:
+            self._fence.observe(self.statement)
+            if self._continues and self._fence.is_open():
+                return False
+        return self.kind is not None
 
     def _end_turn(self) -> None:
         if self._has_turn:

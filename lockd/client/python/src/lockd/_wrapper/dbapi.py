@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from lockd._errors import InvalidArgument
-from lockd._wrapper.stand_in import StandIn, sending
+from lockd._wrapper.stand_in import StandIn, forwarded, sending
 from lockd._wrapper.statements import Kind
 
 if TYPE_CHECKING:
@@ -23,6 +23,13 @@ class Cursor(StandIn):
     copy_expert = sending("copy_expert")
     copy_from = sending("copy_from", Kind.WRITE)
     copy_to = sending("copy_to", Kind.QUERY)
+
+    close = forwarded("close")
+    description = forwarded("description")
+    fetchall = forwarded("fetchall")
+    fetchmany = forwarded("fetchmany")
+    fetchone = forwarded("fetchone")
+    rowcount = forwarded("rowcount")
 
     def __iter__(self) -> Any:
         return self.lockd_driver.__iter__()
@@ -91,6 +98,10 @@ class MysqlConnection(MysqlCalls):
 
     query = sending("query")
     change_user = sending("change_user", Kind.ROLLBACK)
+
+    # The cursors call these methods for each parameter.
+    escape = forwarded("escape")
+    literal = forwarded("literal")
 
     def lockd_refusal(self, name: str) -> str | None:
         if name in ("send_query", "write_packet"):

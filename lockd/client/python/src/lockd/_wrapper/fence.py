@@ -25,7 +25,7 @@ from lockd._refusals import (
 )
 from lockd._tickets import presentable
 from lockd._wrapper.call import Call
-from lockd._wrapper.statements import COMMITS, HARMLESS, POSTGRES, Kind, combined
+from lockd._wrapper.statements import COMMITS, HARMLESS, POSTGRES, Kind, combined, is_postgres_write
 from lockd._wrapper.wire import Status
 
 if TYPE_CHECKING:
@@ -40,8 +40,6 @@ _VERIFIED = "lockd_fences_transactions"
 
 class Fence:
     """One connection. This base class serves SQLite, for the locks of a test cell."""
-
-    dialect = POSTGRES
 
     def __init__(self, wire: Wire, carried: Carried | None = None) -> None:
         self.wire = wire
@@ -63,9 +61,9 @@ class Fence:
 
     def is_needed(self) -> bool:
         carried = self.carried
-        has_guests = carried.guests and any(guest.holds for guest in carried.guests)
-        is_plain = self.is_paused or runs_unfenced(strict=carried.is_strict)
-        return bool(carried.presented or has_guests or not is_plain)
+        if carried.presented or (carried.guests and any(it.holds for it in carried.guests)):
+            return True
+        return not (self.is_paused or runs_unfenced(strict=carried.is_strict))
 
     def must_be_discarded(self) -> bool:
         """Return whether the pool must not use the connection again once it has it back."""
@@ -87,7 +85,7 @@ class Fence:
         if isinstance(statement, Kind):
             return statement
         text = self.wire.text(statement)
-        return Kind.WRITE if text is None else self._combine(self.dialect.kinds(text))
+        return Kind.WRITE if text is None else self._kind_of_text(text)
 
     def is_open(self) -> bool:
         """Return whether a transaction is open."""
@@ -95,6 +93,23 @@ class Fence:
 
     def observe(self, statement: object) -> None:
         """Note a successful call, with or without a lock."""
+
+    def try_continue(self, kind: Kind) -> bool:
+        """Record a plain statement in a transaction that already has all of its caller's locks.
+
+        Such a statement needs no `before`, and no `after` if it succeeds and leaves the transaction
+        open. Returns false for every other call, including each one that must be refused.
+        """
+        carried = self.carried
+        is_write = kind is Kind.WRITE
+        if not (is_write or kind is Kind.QUERY) or self.is_paused or self.join_test:
+            return False
+        if not (carried.has_callers_locks() and self._accepts_work()):
+            return False
+        carried.note_actor()
+        carried.has_writes |= is_write
+        carried.is_committing = False
+        return True
 
     async def before(self, call: Call) -> None:
         if self.carried.presented and not self.is_open():
@@ -170,6 +185,10 @@ class Fence:
             if self.is_broken:
                 self.close()
             await self._finish(Outcome.ROLLED_BACK)
+
+    def _accepts_work(self) -> bool:
+        """Return whether a transaction is open, and is not known to have failed."""
+        return self.wire.status() in (Status.OPEN, Status.UNREPORTED)
 
     def _reserve(self, call: Call) -> list[Hold]:
         """Return the locks for a statement, and defer their release until it has run."""
@@ -271,8 +290,8 @@ class Fence:
             )
         self.wire.notes()[_VERIFIED] = True
 
-    def _combine(self, kinds: list[Kind]) -> Kind:
-        return combined(kinds)
+    def _kind_of_text(self, text: str) -> Kind:
+        return Kind.WRITE if is_postgres_write(text) else combined(POSTGRES.kinds(text))
 
     def _has_ended(self, call: Call, error: BaseException | None) -> bool:
         """Judge a commit or rollback, which a driver may refuse or ignore, and a server chain."""

@@ -29,7 +29,6 @@ _ORDINARY = re.compile(r"\s*(?:select|insert|update|delete)", re.IGNORECASE)
 
 
 class MysqlFence(Fence):
-    dialect = MYSQL
     # Whether the program has sent BEGIN. Not all drivers report an open transaction.
     _has_begun = False
 
@@ -80,7 +79,11 @@ class MysqlFence(Fence):
                 self.close()
         await super().recover(call, error)
 
-    def _combine(self, kinds: list[Kind]) -> Kind:
+    def _accepts_work(self) -> bool:
+        return not self._has_begun and self.is_open()
+
+    def _kind_of_text(self, text: str) -> Kind:
+        kinds = MYSQL.kinds(text)
         kind = combined(kinds)
         return Kind.SCRIPT if len(kinds) > 1 and kind is Kind.WRITE and not self.is_open() else kind
 

@@ -36,7 +36,7 @@ from lockd._wrapper import dbapi
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import sending_async, statement_in
 from lockd._wrapper.statements import Kind
-from lockd._wrapper.wire import Wire, is_active
+from lockd._wrapper.wire import Status, Wire, is_active, status_of_libpq
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -71,6 +71,9 @@ class _Wire(Wire):
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
         self.is_async = isinstance(connection, AsyncConnection)
+
+    def status(self) -> Status:
+        return status_of_libpq(self.connection.pgconn.transaction_status)
 
     async def execute(self, statement: str, *parameters: str) -> Any:
         self._check_not_streaming()

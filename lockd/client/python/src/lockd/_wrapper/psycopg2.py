@@ -14,7 +14,7 @@ from lockd._wrapper import dbapi
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import statement_in
 from lockd._wrapper.statements import Kind
-from lockd._wrapper.wire import Status, Wire
+from lockd._wrapper.wire import Status, Wire, status_of_libpq
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -79,6 +79,11 @@ class _Fence(PostgresFence):
 
 class _Wire(Wire):
     reports_failure = True
+
+    def status(self) -> Status:
+        if self.connection.closed:
+            return Status.CLOSED
+        return status_of_libpq(self.connection.get_transaction_status())
 
     def is_autocommit(self) -> bool:
         return super().is_autocommit() and not getattr(self.connection, "lockd_is_entered", False)

@@ -10,7 +10,7 @@ from lockd._wrapper.fence import Fence
 from lockd._wrapper.mysql import MysqlFence
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import SENDING, StandIn
-from lockd._wrapper.wire import Status, Wire, is_active, status_of, status_of_asyncpg
+from lockd._wrapper.wire import Status, Wire, is_active, status_of_asyncpg, status_of_libpq
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -52,7 +52,9 @@ class _AdapterWire(Wire):
             return Status.OPEN if inner.in_transaction else Status.IDLE
         if self._driver == "asyncpg":
             return status_of_asyncpg(inner)
-        return status_of(inner)
+        if self._driver == "psycopg":
+            return status_of_libpq(inner.pgconn.transaction_status)
+        return Status.UNREPORTED
 
     def is_busy(self) -> bool:
         return self._driver == "psycopg" and is_active(self.driver_connection())

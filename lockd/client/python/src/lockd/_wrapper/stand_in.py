@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from functools import lru_cache, partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from lockd._coroutines import run
@@ -40,15 +41,19 @@ class StandIn(Proxy):
     # The names of the target's methods that come from the driver.
     lockd_methods: frozenset[str]
 
+    # The driver's versions of the methods that the program's subclass overrides.
+    lockd_overridden: dict[str, Any]
+    # The target, without the overrides that have already run above the fence.
+    lockd_driver: Any
+
     def __new__(cls, target: object, *_: object, **__: object) -> Any:
         own: type = cls
         kind: type = target.__class__
         return object.__new__(_class_for(own, kind))
 
-    @property
-    def lockd_driver(self) -> Any:
-        """The target, without the overrides that have already run above the fence."""
-        return self.lockd_target
+    def __init__(self, target: object, **own: object) -> None:
+        driver = _without(self.lockd_overridden, target) if self.lockd_overridden else target
+        vars(self).update(own, lockd_target=target, lockd_driver=driver)
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self.lockd_driver, name)
@@ -66,6 +71,11 @@ class StandIn(Proxy):
 def statement_in(arguments: tuple[object, ...], options: dict[str, object]) -> object:
     names = ("query", "sql", "operation", "statement", "command")
     return arguments[0] if arguments else next((options[it] for it in names if it in options), None)
+
+
+def forwarded(name: str) -> Any:
+    """Define a harmless attribute that is read too often for the detour through `__getattr__`."""
+    return property(attrgetter(f"lockd_driver.{name}"))
 
 
 def sending(name: str, kind: Kind | None = None) -> Any:
@@ -128,7 +138,7 @@ def _class_for(own: type, kind: type) -> type:
     """Return the subclass of the stand-in `own` for a target of the class `kind`."""
     inherited, members = driver_members(kind), program_members(kind)
     methods = frozenset(name for name, it in inherited.items() if inspect.isroutine(it))
-    namespace: dict[str, Any] = {"lockd_methods": methods}
+    namespace: dict[str, Any] = {"lockd_methods": methods, "lockd_overridden": {}}
     if not accepts_proxy(kind):
         for name, member in members.items():
             if name not in inherited or SENDING.fullmatch(name):
@@ -139,10 +149,9 @@ def _class_for(own: type, kind: type) -> type:
         # fenced methods between the program's classes and the driver's.
         fenced = {it: _Method(partial(_fenced, own, it)) for it in methods if PUBLIC.fullmatch(it)}
         reported = type(kind.__name__, (kind, type("Fenced", driver_classes(kind), fenced)), {})
-        overridden = {it: inherited[it] for it in members if it in methods}
         namespace |= {it: _Method(partial(_member, it, members[it])) for it in members}
         namespace["__class__"] = property(lambda _: reported)
-        namespace["lockd_driver"] = property(lambda it: _without(overridden, it.lockd_target))
+        namespace["lockd_overridden"] = {it: inherited[it] for it in members if it in methods}
     return type(own.__name__, (own,), namespace)
 
 

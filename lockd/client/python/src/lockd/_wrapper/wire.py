@@ -31,8 +31,8 @@ class Status(enum.Enum):
     UNREPORTED = enum.auto()
 
 
-# The values of libpq's `PGTransactionStatusType`, except for a statement in flight.
-_LIBPQ = {0: Status.IDLE, 2: Status.OPEN, 3: Status.FAILED, 4: Status.CLOSED}
+# The values of libpq's `PGTransactionStatusType`.
+_LIBPQ = (Status.IDLE, Status.OPEN, Status.OPEN, Status.FAILED, Status.CLOSED)
 _LIBPQ_ACTIVE = 1
 
 _NOTES: WeakKeyDictionary[object, dict[Any, Any]] = WeakKeyDictionary()
@@ -50,7 +50,8 @@ class Wire:
         self.thread_turn = threading.RLock()
 
     def status(self) -> Status:
-        return status_of(self.connection)
+        """Return the status of a MySQL driver's connection. The other drivers override this."""
+        return Status.UNREPORTED if self.connection.open else Status.CLOSED
 
     def driver_connection(self) -> Any:
         """Return the driver's own connection, or `None` if the library has discarded it."""
@@ -105,6 +106,8 @@ class Wire:
 
     def text(self, statement: Any) -> str | None:
         """Return the text of a statement in any of the drivers' forms."""
+        if isinstance(statement, str):
+            return statement
         if hasattr(statement, "as_string"):
             # The driver reports an invalid composed statement itself.
             with suppress(Exception):
@@ -140,21 +143,14 @@ class SqliteWire(Wire):
         return {}
 
 
-def status_of(connection: Any) -> Status:
-    """Return the status of a driver's own connection."""
-    package = package_of(connection)
-    if package in MYSQL:
-        return Status.UNREPORTED if connection.open else Status.CLOSED
-    if package not in ("psycopg", "psycopg2"):
-        return Status.UNREPORTED
-    if connection.closed:
-        return Status.CLOSED
-    return _LIBPQ.get(connection.info.transaction_status, Status.OPEN)
+def status_of_libpq(value: int) -> Status:
+    """Translate a `PGTransactionStatusType`. A statement in flight counts as a transaction."""
+    return _LIBPQ[value]
 
 
 def is_active(connection: Any) -> bool:
     """Return whether a statement is in flight on a connection of psycopg."""
-    return bool(connection.info.transaction_status == _LIBPQ_ACTIVE)
+    return bool(connection.pgconn.transaction_status == _LIBPQ_ACTIVE)
 
 
 def status_of_asyncpg(connection: Any) -> Status:
@@ -167,9 +163,6 @@ def _plain_cursor(connection: Any) -> Any:
     """Return a cursor that yields tuples, and that tracers and the program's factories miss."""
     connection = unwrapped(connection)
     package = package_of(connection)
-    if package == "psycopg":
-        rows = import_module("psycopg.rows").tuple_row
-        return import_module("psycopg").Cursor(connection, row_factory=rows)
     if package == "psycopg2":
         return import_module("psycopg2.extensions").cursor(connection)
     if package in MYSQL:
