@@ -18,11 +18,28 @@ pub(crate) enum Phase {
     Serving,
     /// A successor accepts new clients. This gateway's sessions continue.
     Replaced,
-    /// Like `Replaced`, but the server's address leads to this new process. Sessions end at once,
-    /// unless they have reached that process already.
-    Restarted(ServerProcess),
+    /// Like `Replaced`, but the server's address leads to a new process. Sessions end at once,
+    /// unless they are spared because they have reached that process already.
+    Restarted(Spared),
     /// Sessions end as soon as they are idle, and at this deadline at the latest.
     Stopping(Instant),
+}
+
+/// The sessions that outlast the discovery of a server's restart.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Spared {
+    On(ServerProcess),
+    /// The sessions that began at this time or later, for sessions that do not know their process.
+    Since(Instant),
+}
+
+impl Spared {
+    fn includes(self, server: Option<ServerProcess>, begun: Instant) -> bool {
+        match self {
+            Spared::On(process) => Some(process) == server,
+            Spared::Since(earliest) => begun >= earliest,
+        }
+    }
 }
 
 /// Identifies one run of a database server by a hash of its ID, so that a [`Phase`] is `Copy`.
@@ -60,10 +77,10 @@ pub(crate) async fn stopping(mut phases: Phases) -> Instant {
 }
 
 /// Waits until a session on this server must end, and returns its deadline.
-async fn ending(mut phases: Phases, server: Option<ServerProcess>) -> Instant {
+async fn ending(mut phases: Phases, server: Option<ServerProcess>, begun: Instant) -> Instant {
     let ends = |phase: &Phase| match phase {
         Phase::Serving | Phase::Replaced => false,
-        Phase::Restarted(process) => Some(*process) != server,
+        Phase::Restarted(spared) => !spared.includes(server, begun),
         Phase::Stopping(_) => true,
     };
     let phase = phases.wait_for(ends).await.map(|phase| *phase);
@@ -96,7 +113,7 @@ impl Leave {
     pub(crate) fn new(phases: Phases) -> Leave {
         Leave {
             waits: Some(Waits {
-                stopping: Box::pin(ending(phases.clone(), None)),
+                stopping: Box::pin(ending(phases.clone(), None, Instant::now())),
                 waker: Waker::noop().clone(),
             }),
             phases,
@@ -109,10 +126,11 @@ impl Leave {
     /// Records the process that the session has reached, before the first poll. Returns `false` if
     /// the gateway has left that process during the login.
     pub(crate) fn reach(&mut self, server: Option<ServerProcess>) -> bool {
+        let now = Instant::now();
         if let Some(waits) = &mut self.waits {
-            waits.stopping = Box::pin(ending(self.phases.clone(), server));
+            waits.stopping = Box::pin(ending(self.phases.clone(), server, now));
         }
-        !matches!(*self.phases.borrow(), Phase::Restarted(new) if Some(new) != server)
+        !matches!(*self.phases.borrow(), Phase::Restarted(it) if !it.includes(server, now))
     }
 
     /// Resets the idle timer, because bytes have moved.
@@ -193,9 +211,22 @@ mod tests {
             let (gateway, phases) = watch::channel(Phase::Serving);
             let (mut open, mut late) = (Leave::new(phases.clone()), Leave::new(phases));
             assert!(open.reach(server));
-            gateway.send_replace(Phase::Restarted(new));
+            gateway.send_replace(Phase::Restarted(Spared::On(new)));
             assert_eq!(late.reach(server), survives);
             let end = tokio::time::timeout(REST, poll_fn(|cx| open.poll(cx, false)));
+            assert_eq!(end.await.is_err(), survives);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restart_ends_older_sessions_that_do_not_know_their_process() {
+        let (gateway, phases) = watch::channel(Phase::Serving);
+        let old = Leave::new(phases.clone());
+        tokio::time::advance(REST).await;
+        let (earliest, recent) = (Instant::now(), Leave::new(phases));
+        gateway.send_replace(Phase::Restarted(Spared::Since(earliest)));
+        for (mut session, survives) in [(old, false), (recent, true)] {
+            let end = tokio::time::timeout(REST, poll_fn(|cx| session.poll(cx, false)));
             assert_eq!(end.await.is_err(), survives);
         }
     }

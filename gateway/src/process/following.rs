@@ -13,8 +13,10 @@ use tokio::time::Instant;
 use super::checking::{check_within, missing_tls};
 use super::{ServeError, Server};
 use crate::config::{Config, Endpoint, Upstream};
-use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT};
-use crate::net::phase::{Phase, ServerProcess};
+use crate::limits::{
+    FENCE_LOOK_TIMEOUT, SURVEY_PATIENCE, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT,
+};
+use crate::net::phase::{Phase, ServerProcess, Spared};
 use crate::net::tasks::SpawnBoxed as _;
 use crate::net::topology::{self, Choice, Found, Listed, Primary, Survey, Topology};
 use crate::telemetry::findings::Finding;
@@ -142,18 +144,20 @@ impl Following {
 }
 
 /// Returns the state of the current gateway if `new` may be the SQL server `old` after a restart.
-/// That state spares only sessions that are certain to be on the new process.
 fn phase_after_restart(upstream: &Upstream, old: &Found, new: &Found) -> Option<Phase> {
     let [old_name, new_name] = [old, new].map(|it| Some(it.incarnation.rsplit_once('@')?.0));
-    match upstream {
-        _ if old.endpoint != new.endpoint => None,
+    let spared = match upstream {
+        _ if old.endpoint != new.endpoint => return None,
         // Each session has asked for its server's ID.
-        Upstream::Postgres(_) => Some(Phase::Restarted(ServerProcess::of(&new.incarnation))),
-        // The ID is `HOST:PORT/SERVER_ID@START`. Two processes cannot share a host's port, so the
-        // old one is gone with all its sessions.
-        Upstream::Mysql(_) if old_name.is_some() && old_name == new_name => Some(Phase::Replaced),
-        _ => None,
-    }
+        Upstream::Postgres(_) => Spared::On(ServerProcess::of(&new.incarnation)),
+        // The ID is `HOST:PORT/SERVER_ID@START`, and two processes cannot share a host's port. But a
+        // replaced pod keeps its name, so the sessions from before the previous probe still end.
+        Upstream::Mysql(_) if old_name.is_some() && old_name == new_name => {
+            Spared::Since(Instant::now().checked_sub(SURVEY_PAUSE + SURVEY_PATIENCE)?)
+        }
+        _ => return None,
+    };
+    Some(Phase::Restarted(spared))
 }
 
 /// Whether two configurations ask the same Sentinels about the same primary, so that their epochs
