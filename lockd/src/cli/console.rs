@@ -1,8 +1,9 @@
 //! The cell in a browser, served by `lockd console` or at a node's address for monitoring.
 //!
 //! The console is an ordinary client: its identity limits the data that it shows, and breaking
-//! locks needs an operator's identity, which a `gateway dev` offers for its own cell. Each request needs the key in the page's URL, which other
-//! users of the machine and pages of other sites do not have.
+//! locks needs an operator's identity, which a `gateway dev` offers for its own cell. Each request
+//! needs the key in the page's URL, which other users of the machine and pages of other sites do
+//! not have.
 
 mod dev;
 mod fencing;

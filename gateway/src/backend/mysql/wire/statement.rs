@@ -1,5 +1,6 @@
 //! Classifies a statement's text: it presents a ticket, is refused, or (nearly always) passes
-//! through. `effects` reads what it does to the transaction, and `read_lock` to the global read lock.
+//! through. `effects` reads what it does to the transaction, and `read_lock` what it does to the
+//! global read lock.
 
 pub(crate) use self::effects::{Effect, Isolation, effects};
 pub(crate) use self::read_lock::ReadLock;
