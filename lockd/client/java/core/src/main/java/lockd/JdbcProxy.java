@@ -161,7 +161,7 @@ final class JdbcProxy implements InvocationHandler {
 
   private SqlText preparedOr(SqlText other) throws SQLException {
     if (sql == null && text != null) {
-      sql = new SqlText(text, transactions.dialect());
+      sql = SqlText.ofPrepared(text, transactions.dialect());
     }
     return sql == null ? other : sql;
   }

@@ -3,7 +3,9 @@ package lockd;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Locale;
+import java.util.Map;
 import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
@@ -88,6 +90,12 @@ final class SqlText {
                   + " cast lower upper length concat trim substring abs round now")
               .split(" "));
 
+  private static final int CACHED_TEXTS_MAX = 1000;
+  private static final int CACHED_LENGTH_MAX = 2000;
+
+  /** The analyses of prepared statements, which most programs prepare again for each execution. */
+  private static final Map<String, SqlText> CACHE = new ConcurrentHashMap<>();
+
   /** The kind of the first statement. */
   final Kind kind;
 
@@ -96,14 +104,18 @@ final class SqlText {
 
   private final String text;
 
+  /** The database whose rules have classified the text, or null for a stand-in. */
+  private final Dialect classifiedFor;
+
   /** The result of {@link #callsUnknownFunction}, or null until it is needed. */
-  private Boolean hasUnknownCall;
+  private volatile Boolean hasUnknownCall;
 
   /** The result of {@link #namesChange}, or null until it is needed. */
   private Boolean hasChange;
 
   SqlText(String text, Dialect dialect) {
     this.text = text;
+    this.classifiedFor = dialect;
     List<String> heads = SqlScanner.heads(text, dialect);
     for (String head : heads.isEmpty() ? List.of("; ") : heads) {
       Part part = classify(head, dialect);
@@ -119,8 +131,25 @@ final class SqlText {
 
   private SqlText(Part part) {
     this.text = "";
+    this.classifiedFor = null;
     this.kind = part.kind;
     parts.add(part);
+  }
+
+  /** Returns the analysis of a prepared statement's text, which other threads may share. */
+  static SqlText ofPrepared(String text, Dialect dialect) {
+    if (text.length() > CACHED_LENGTH_MAX) {
+      return new SqlText(text, dialect);
+    }
+    SqlText sql = CACHE.get(text);
+    if (sql == null || sql.classifiedFor != dialect) {
+      if (CACHE.size() >= CACHED_TEXTS_MAX) {
+        CACHE.clear();
+      }
+      sql = new SqlText(text, dialect);
+      CACHE.put(text, sql);
+    }
+    return sql;
   }
 
   /** Stands for a batch of these texts for PostgreSQL, which counts as a write. */

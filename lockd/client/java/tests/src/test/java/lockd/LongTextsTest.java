@@ -59,6 +59,12 @@ class LongTextsTest {
     assertEquals(List.of(Kind.WRITE), kinds(text, Dialect.POSTGRESQL));
   }
 
+  @Test
+  void cachedTextIsClassifiedAgainForAnotherDatabase() {
+    assertEquals(Kind.WORK, SqlText.ofPrepared("CALL p()", Dialect.POSTGRESQL).kind);
+    assertEquals(Kind.OPAQUE, SqlText.ofPrepared("CALL p()", Dialect.MYSQL).kind);
+  }
+
   private static void assertCommitIsSeen(String part, Dialect dialect) {
     String text = "SELECT " + LIST + part + ", 'b'";
     assertEquals(List.of(Kind.QUERY), kinds(text + "; ;\n", dialect));
