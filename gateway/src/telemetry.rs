@@ -213,7 +213,7 @@ impl Telemetry {
         let cause = Cause {
             code: refused.code.to_owned(),
             resource: refused.resource.to_owned(),
-            lock: if refused.lock.is_empty() {
+            lock: if refused.lock.is_empty() && rule(&rules, refused.resource, "").is_some() {
                 pattern.to_owned()
             } else {
                 refused.lock.to_owned()
@@ -223,7 +223,10 @@ impl Telemetry {
             observed,
         };
         let (now, wall) = (self.begun.elapsed(), SystemTime::now());
-        let Some(left_out) = self.refusals().note(cause, pattern, now, wall) else {
+        let Some(left_out) = self
+            .refusals()
+            .note(cause, refused.text, pattern, now, wall)
+        else {
             return false;
         };
         tracing::warn!(
@@ -294,11 +297,15 @@ impl Telemetry {
 /// Returns a refusal's `locks` label: a configured lock pattern, or `OTHER`. This bounds the
 /// label's cardinality.
 fn pattern<'a>(rules: &'a [Rule], resource: &str, lock: &str) -> &'a str {
-    let by_resource = |rule: &&Rule| rule.resource == resource;
+    rule(rules, resource, lock).map_or(OTHER, |rule| &rule.locks)
+}
+
+/// Returns the guard rule of a resource, or else one that covers the lock. Either may be empty.
+fn rule<'a>(rules: &'a [Rule], resource: &str, lock: &str) -> Option<&'a Rule> {
+    let by_resource = |rule: &&Rule| !resource.is_empty() && rule.resource == resource;
     let by_lock = |rule: &&Rule| !lock.is_empty() && covers(&rule.locks, lock);
     let rule = rules.iter().find(by_resource);
-    let rule = rule.or_else(|| rules.iter().find(by_lock));
-    rule.map_or(OTHER, |rule| &rule.locks)
+    rule.or_else(|| rules.iter().find(by_lock))
 }
 
 /// Whether a lock may match a pattern, judged by the text before the first placeholder.

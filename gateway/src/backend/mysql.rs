@@ -23,6 +23,7 @@ pub use self::fence::admin;
 use self::fence::admin::{Admin, Applicant, Purpose};
 use self::fence::read_locks::ReadLocks;
 use self::fence::session::{Session, Writer};
+use self::fence::vouching;
 use self::relay::shell::Shell;
 pub(crate) use self::setup::{administrator, cells, survey};
 pub use self::setup::{check, install, uninstall};
@@ -293,11 +294,18 @@ impl Gateway {
                 .welcome(server, login.dialect, &login.name, tickets)
                 .await?;
             let proof = match own {
-                Some(own) => self.vouch(login.connection, &login.scramble, own).await,
+                Some(own) => {
+                    let vouched = vouching::Login {
+                        connection: login.connection,
+                        scramble: &login.scramble,
+                        certificate: &own.der,
+                    };
+                    vouched.proof(&self.admin, server, login.dialect).await?
+                }
                 None => None,
             };
             if let Err(refusal) = session.confirm_after_wait().await {
-                session.client.refused(&refusal, "");
+                session.client.refused_login(&refusal, &login.name.claims);
                 return Err(Unwelcome::Login(refusal));
             }
             Ok(proof)
@@ -342,24 +350,6 @@ impl Gateway {
             refused.error = messages::with_room_made(&refused.error);
         }
         NoSession::Tell(refused.client, refused.error, reason)
-    }
-
-    /// Returns the proof that makes a MariaDB client trust the gateway's self-signed certificate.
-    async fn vouch(
-        &self,
-        connection: u32,
-        scramble: &[u8],
-        own: &OwnCertificate,
-    ) -> Option<String> {
-        let digest = self.admin.vouch(connection.into(), scramble, &own.der);
-        digest.await.unwrap_or_else(|error| {
-            tracing::warn!(
-                %error,
-                "cannot compute the proof of the gateway's certificate for a MariaDB login; a \
-                 client that verifies it may refuse to connect"
-            );
-            None
-        })
     }
 }
 

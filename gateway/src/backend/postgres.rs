@@ -415,7 +415,7 @@ impl Gateway {
         });
         let admitted = lingering::attend(&mut client, ahead, admitting).await;
         if let Err(refusal) = admitted.unwrap_or_else(|why| Err(Refusal::Unavailable(why))) {
-            session.client.refused(&refusal, "");
+            session.client.refused_login(&refusal, &startup.name.claims);
             session.end();
             let message = match startup.name.claims_locks() {
                 true => messages::login_refusal(&refusal),

@@ -145,7 +145,7 @@ impl DevArgs {
                 let cell = start_cell(self.data.is_some().then(|| data.join("cell")), highest)?;
                 output::say(format_args!(
                     "lock service: lockd lock --config {} ..",
-                    cell.client_config().display()
+                    lockd_runtime::machine::quoted(&cell.client_config())
                 ));
                 (cell.gateway_config(), Some(cell))
             }

@@ -112,22 +112,31 @@ fn print_text(
 ) -> std::io::Result<()> {
     writeln!(out, "{title}")?;
     writeln!(out, "{:>9}  {:<20}  CODE   WHO, WHAT", "COUNT", "LAST")?;
-    for (Listed { cause, count, last }, client) in refusals {
+    for (
+        Listed {
+            cause, count, last, ..
+        },
+        client,
+    ) in refusals
+    {
         let last = timestamp(*last);
         let from = match client.as_str() {
             "" => String::new(),
             client => format!(" from {client}"),
         };
         let what = match cause.resource.as_str() {
-            "" => "a ticket",
-            resource => resource,
+            "" => "a login or ticket".to_owned(),
+            resource => output::escaped(resource),
+        };
+        let lock = match cause.lock.as_str() {
+            "" => String::new(),
+            lock => format!(", lock {}", output::escaped(lock)),
         };
         writeln!(
             out,
-            "{count:>9}  {last:<20}  {}  {}{from}: {what}, lock {}",
+            "{count:>9}  {last:<20}  {}  {}{from}: {what}{lock}",
             cause.code,
             super::fences::who(&cause.user, &cause.application),
-            cause.lock
         )?;
     }
     Ok(())
@@ -143,7 +152,7 @@ fn print_fenced_out(out: &mut impl Write, holders: &[FencedOut]) -> std::io::Res
             Some(newer) => format!("overtaken by {newer}"),
             None => "no longer granted".to_owned(),
         };
-        let (time, lock) = (timestamp(holder.time), &holder.lock);
+        let (time, lock) = (timestamp(holder.time), output::escaped(&holder.lock));
         writeln!(out, "{time}  lock {lock}, token {token}, {newer}")?;
         let place = match (&holder.client, holder.connection) {
             (Some(client), _) => format!(" at {client}"),
@@ -159,4 +168,30 @@ fn print_fenced_out(out: &mut impl Write, holders: &[FencedOut]) -> std::io::Res
 fn timestamp(seconds_since_1970: u64) -> humantime::Rfc3339Timestamp {
     let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds_since_1970);
     humantime::format_rfc3339_seconds(time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_takes_one_line_whatever_its_names_contain() {
+        let line = |resource: &str| {
+            let listed = json!({
+                "code": "FN001", "resource": resource, "lock": "l\n", "user": "u\n",
+                "application": "\u{1b}[31m", "count": 1, "last": 0,
+            });
+            let listed = (serde_json::from_value(listed).unwrap(), String::new());
+            let mut text = Vec::new();
+            print_text(&mut text, "", &[&listed]).unwrap();
+            String::from_utf8(text)
+                .unwrap()
+                .lines()
+                .nth(2)
+                .unwrap()
+                .to_owned()
+        };
+        assert!(line("r\n").ends_with(r"FN001  u\n (\u{1b}[31m): r\n, lock l\n"));
+        assert!(line("").contains(": a login or ticket, lock"));
+    }
 }

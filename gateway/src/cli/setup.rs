@@ -28,7 +28,7 @@ use self::service::Service;
 use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report, runtime};
 use crate::backend::installed::Installed;
 use crate::backend::postgres::sql::Options;
-use crate::config::{Config, Upstream, machine_role};
+use crate::config::{Config, Upstream, machine_role, variable};
 use crate::process::server_certificates::require_verified;
 use crate::telemetry::findings::Finding;
 
@@ -85,7 +85,8 @@ pub(super) struct SetupArgs {
     #[arg(long)]
     dry_run: bool,
     /// Only test the flags, the database and the administrator's rights, and change nothing. This
-    /// needs no cell, so it also works before `lockd setup`.
+    /// needs no cell, so it also works before `lockd setup`. If LOCKD_JOB_PASSWORD is set, it also
+    /// logs in as each --fenced-user.
     #[arg(long, conflicts_with = "dry_run")]
     check: bool,
 }
@@ -164,6 +165,11 @@ impl SetupArgs {
         }
         self.announce_side_effects(&files.config, &planned)?;
         planned.rehearse(self.options())?;
+        if let Some(password) = variable("LOCKD_JOB_PASSWORD") {
+            for user in &self.fenced_users {
+                planned.log_in_as_job(user, &password)?;
+            }
+        }
         output::say("the database is ready for `gateway setup`; nothing was changed");
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
-use crate::limits::{ADMIN_CONNECTIONS_DEFAULT, HOSTS_MAX};
+use crate::limits::{ADMIN_CONNECTIONS_DEFAULT, ADMIN_CONNECTIONS_MAX, HOSTS_MAX};
 use crate::rules::TableRule;
 
 /// Encryption of the connections to the server, the weakest first.
@@ -157,7 +157,7 @@ impl Section {
     /// Returns the validated number of admin connections.
     pub(super) fn admin_connections(self, wanted: Option<usize>) -> Result<usize, Wrong> {
         match wanted.unwrap_or(ADMIN_CONNECTIONS_DEFAULT) {
-            count if (1..=64).contains(&count) => Ok(count),
+            count if (1..=ADMIN_CONNECTIONS_MAX).contains(&count) => Ok(count),
             _ => self.wrong("admin_connections", "is not between 1 and 64"),
         }
     }

@@ -16,6 +16,7 @@ pub struct Cause {
     /// The table, key or path whose write was refused; empty if a ticket was refused.
     pub resource: String,
     /// The lock whose ticket was refused, or the pattern of the locks that the write required.
+    /// Empty if neither is known.
     pub lock: String,
     /// The user name that the client has given.
     pub user: String,
@@ -34,6 +35,9 @@ pub struct Listed {
     pub count: u64,
     /// Time of the last refusal, seconds since 1970.
     pub last: u64,
+    /// The message of the last refusal, or an empty text if it is unknown.
+    #[serde(default)]
+    pub message: String,
 }
 
 #[derive(Default)]
@@ -48,6 +52,7 @@ struct Seen {
     count: u64,
     at: Duration,
     wall: SystemTime,
+    message: String,
 }
 
 /// Counts the refusals that were logged or suppressed in one rate-limit window.
@@ -63,6 +68,7 @@ impl Refusals {
     pub(super) fn note(
         &mut self,
         cause: Cause,
+        message: &str,
         pattern: &str,
         now: Duration,
         wall: SystemTime,
@@ -71,16 +77,13 @@ impl Refusals {
         if !self.causes.contains_key(&cause) {
             self.make_room();
         }
-        let seen = self.causes.entry(cause).or_insert(Seen {
-            count: 0,
+        let seen = Seen {
+            count: self.causes.get(&cause).map_or(0, |seen| seen.count) + 1,
             at: now,
             wall,
-        });
-        *seen = Seen {
-            count: seen.count + 1,
-            at: now,
-            wall,
+            message: message.to_owned(),
         };
+        self.causes.insert(cause, seen);
         let lines = self.lines.entry(line).or_insert_with(|| Lines {
             since: now,
             ..Lines::default()
@@ -132,6 +135,7 @@ impl Refusals {
                 .wall
                 .duration_since(SystemTime::UNIX_EPOCH)
                 .map_or(0, |time| time.as_secs()),
+            message: seen.message.clone(),
         };
         let mut refusals: Vec<_> = self.causes.iter().map(listed).collect();
         refusals.sort_by(|a, b| b.count.cmp(&a.count).then_with(|| a.cause.cmp(&b.cause)));
@@ -156,7 +160,7 @@ mod tests {
 
     fn note(refusals: &mut Refusals, user: &str, second: u64) -> Option<u64> {
         let (now, wall) = (Duration::from_secs(second), SystemTime::UNIX_EPOCH);
-        refusals.note(cause(user), "orders/%", now, wall)
+        refusals.note(cause(user), "stale", "orders/%", now, wall)
     }
 
     #[test]

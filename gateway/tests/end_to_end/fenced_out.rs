@@ -39,6 +39,7 @@ on_both_servers!(
     a_holder_that_has_finished_leaves_no_record,
     an_idle_login_is_recorded_as_disconnected,
     marks_are_found_by_name_through_any_gateway,
+    a_refused_login_is_listed_with_its_own_lock_and_cause,
 );
 
 /// Commits a write under the token 7.
@@ -226,6 +227,23 @@ async fn an_idle_login_is_recorded_as_disconnected(site: Site) {
     let [record] = report().fenced_out.try_into().unwrap();
     assert_eq!(record.outcome, Consequence::Disconnected);
     assert_eq!(report().refusals, []);
+}
+
+async fn a_refused_login_is_listed_with_its_own_lock_and_cause(site: Site) {
+    let lock = site.lock("refused");
+    let (gateway, report) = site.for_logins(&lock).await;
+    let (other, code, cause) = match site {
+        Site::Postgres(_) => ("postgres", "FN005", "superuser"),
+        Site::Mysql(_) => ("native:pencil", "FN003", "`fenced_users`"),
+    };
+    for user in ["app".to_owned(), login(&[(&lock, 5)], other)] {
+        assert!(site.is_refused(&user, gateway.address).await, "{user}");
+    }
+    let [bare, claiming] = report().refusals.try_into().unwrap();
+    assert_eq!([&bare.cause.code, &bare.cause.lock], ["FN002", ""]);
+    assert!(bare.message.contains("only under a lock"), "{bare:?}");
+    assert_eq!([&claiming.cause.code, &claiming.cause.lock], [code, &lock]);
+    assert!(claiming.message.contains(cause), "{claiming:?}");
 }
 
 async fn a_holder_that_has_finished_leaves_no_record(site: Site) {

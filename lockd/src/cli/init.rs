@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use lockd_protocol::limits::{TTL_MAX_MS, TTL_MIN_MS};
 use lockd_protocol::{CellId, HostPort, Millis, Token};
 use lockd_runtime::logging::say;
+use lockd_runtime::machine::quoted;
 use lockd_server::provision::init::{self, CellLayout, InitOptions, Predecessor};
 use lockd_server::provision::machines;
 use paxos::Quorums;
@@ -58,7 +59,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn ttl(text: &str) -> Result<Millis, String> {
-    let time = lockd_runtime::durations::parse(text).map_err(|error| error.to_string())?;
+    let time = lockd_runtime::durations::parse(text)?;
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     match (TTL_MIN_MS..=TTL_MAX_MS).contains(&millis) {
         true => Ok(Millis(millis)),
@@ -141,7 +142,7 @@ pub(super) fn describe(layout: &CellLayout, pause: Option<Millis>) -> String {
     for node in &layout.nodes {
         text.push_str(&format!(
             "start a node:  lockd serve --config {}\n",
-            node.display()
+            quoted(node)
         ));
     }
     text.push_str(
@@ -151,12 +152,12 @@ pub(super) fn describe(layout: &CellLayout, pause: Option<Millis>) -> String {
     for client in &layout.clients {
         text.push_str(&format!(
             "use it:        lockd status --config {}\n",
-            client.display()
+            quoted(client)
         ));
     }
     text.push_str(&format!(
         "operate it:    lockd member ls --config {}\n",
-        layout.operator.display()
+        quoted(&layout.operator)
     ));
     if let Some(pause) = pause {
         let pause = humantime::format_duration(pause.into());

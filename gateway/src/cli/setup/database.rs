@@ -278,6 +278,22 @@ impl<'a> Database<'a> {
         })
     }
 
+    /// Tries a job's login at the primary, which sees the same address as through the gateway.
+    pub(super) fn log_in_as_job(&self, user: &str, password: &str) -> Result<(), Failure> {
+        let mut config = self.config.clone();
+        let login = (user.to_owned(), Some(password.to_owned()), None);
+        match &mut config.upstream {
+            Upstream::Postgres(it) => (it.user, it.password, it.password_file) = login,
+            Upstream::Mysql(it) => (it.user, it.password, it.password_file) = login,
+            _ => {}
+        }
+        let result = Database::new(&config, self.admin)?.log_in();
+        result.map_err(|Failure { code, message }| Failure {
+            code,
+            message: format!("--fenced-user {user:?} cannot log in: {message}"),
+        })
+    }
+
     /// Adds the remedy to an error, and leaves out the advice that suits only `install`.
     fn explain(&self, error: InstallError) -> Failure {
         if let InstallError::OtherDatabase { reason, .. } = &error {

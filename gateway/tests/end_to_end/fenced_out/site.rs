@@ -91,6 +91,13 @@ impl Site {
         }
     }
 
+    pub(super) async fn is_refused(&self, user: &str, address: SocketAddr) -> bool {
+        match self {
+            Site::Postgres(bed) => common::try_connect(&bed.url(user, address)).await.is_err(),
+            Site::Mysql(bed) => mysql::try_connect(&bed.url(user, address)).await.is_err(),
+        }
+    }
+
     pub(super) async fn app(&self, gateway: &Witness) -> Connection {
         self.connect("app", gateway.process.address).await
     }

@@ -109,6 +109,11 @@ fn a_check_changes_nothing(site: &Site, bare: &Machine) {
     let said = bare.setup(0, &["--check", "--fenced-user=job"]);
     assert_says(&said, "the database is ready");
     assert!(!said.contains("busy gateways"));
+    let flags = "setup --check --listen=0 --metrics=0 --backups-prepared --fenced-user=job --admin";
+    let flags = Vec::from_iter(flags.split(' ').chain([url.as_str(), "--ca=ca.pem"]));
+    bare.run_with(0, &flags, &[("LOCKD_JOB_PASSWORD", "job")]);
+    let said = bare.run_with(3, &flags, &[("LOCKD_JOB_PASSWORD", "jbo")]);
+    assert_says(&said, "\"job\" cannot log in");
     site.sql(site.kind.choose(
         "alter database shop connection limit 25",
         "set global max_connections = 25",

@@ -342,10 +342,22 @@ impl Machine {
     /// Runs `gateway`, asserts its exit code, and returns its output.
     #[track_caller]
     pub(super) fn run(&self, code: i32, arguments: &[&str]) -> String {
+        self.run_with(code, arguments, &[])
+    }
+
+    /// Like [`Machine::run`], with further environment variables.
+    #[track_caller]
+    pub(super) fn run_with(
+        &self,
+        code: i32,
+        arguments: &[&str],
+        variables: &[(&str, &str)],
+    ) -> String {
         let root = self.root.path();
         let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
         command.args(arguments).current_dir(root).env_clear();
         command.envs(["LOCKD_ROOT", "PATH", "HOME"].map(|name| (name, root)));
+        command.envs(variables.iter().copied());
         // The environment must not weaken the verification.
         let output = command.env("PGSSLMODE", "prefer").output().unwrap();
         let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();

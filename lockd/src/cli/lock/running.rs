@@ -27,7 +27,7 @@ use crate::limits::{AT_MOST_GRACE, RECEIPT_TIMEOUT};
 pub(super) struct CommandArgs {
     /// End the command if it runs for longer than this, such as 2h: by SIGTERM, and by SIGKILL
     /// after the grace period. Ends only local processes, not remote work behind ssh or docker
-    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
     at_most: Option<Duration>,
     /// Fence the command's database connections: put the locks in front of the user name in this
     /// environment variable, which has a connection string for the gateway or only the user name;
@@ -101,6 +101,7 @@ impl CommandArgs {
         let program = printable(self.command.first().cloned().unwrap_or_default(), 50);
         let (pid, host) = (std::process::id(), host());
         let client = Client::builder().cells(cells);
+        let client = client.on_short_ttl(|error| logging::say(format_args!("warning: {error}")));
         let client = client.description(format!("lockd {subcommand}: {program}[{pid}] on {host}"));
         let add = |client: ClientBuilder, (key, value): &Label| client.label(key, value);
         Ok(self.labels.iter().fold(client, add))
@@ -230,7 +231,7 @@ impl Prepared<'_> {
 
 /// Returns this machine's name.
 pub(super) fn host() -> String {
-    printable(nix::unistd::gethostname().unwrap_or_default(), 64)
+    lockd_runtime::os::host_name()
 }
 
 /// Returns at most `bytes_max` bytes of the text, without control characters.

@@ -321,6 +321,7 @@ impl Admin {
                 };
                 let (count, last) = (get::<i64>(row, 6)?, get::<i64>(row, 7)?);
                 let listed = Listed {
+                    message: String::new(),
                     cause,
                     count: u64::try_from(count).unwrap_or(0),
                     last: u64::try_from(last).unwrap_or(0),
