@@ -26,7 +26,7 @@ pub(crate) enum Phase {
 }
 
 /// The sessions that outlast the discovery of a server's restart.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spared {
     On(ServerProcess),
     /// The sessions that began at this time or later, for sessions that do not know their process.
