@@ -155,11 +155,18 @@ await_nodes() {
 # Prints the identity of the database and the job's URL. All other output is for the operator.
 start_gateway() {
     echo "== Starting and verifying the gateway on $host" >&2
-    set_up_gateway | tee "$memory/said" | sed '/^Prometheus finds/,$d; /^$/d' >&2
-    url=$(sed -n 's/^DATABASE_URL=//p' "$memory/said")
+    # A finished gateway is only verified, because `gateway setup` would install the fence again.
+    saved=/etc/lockd/job-url
+    if ! grep -qsF "://$fenced_user:" "$saved" || [[ $saved -ot /etc/lockd/gateway.toml ]] ||
+        ! systemctl --quiet is-active lockd-gateway; then
+        set_up_gateway | tee "$memory/said" | sed '/^Prometheus finds/,$d; /^$/d' >&2
+        grep '^DATABASE_URL=' "$memory/said" >"$saved"
+    fi
+    url=$(cut -d = -f 2- "$saved")
     DATABASE_URL=${url/:PASSWORD@/@} PGPASSWORD=$job_password MYSQL_PWD=$job_password \
-        runuser -u "$job_user" -- gateway verify --login DATABASE_URL | tee -a "$memory/said" >&2
-    grep -E '^(server: |DATABASE_URL=)' "$memory/said"
+        runuser -u "$job_user" -- gateway verify --login DATABASE_URL | tee "$memory/said" >&2
+    grep '^server: ' "$memory/said"
+    cat "$saved"
 }
 
 show_status() { lockd status; }
