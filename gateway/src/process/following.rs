@@ -150,8 +150,8 @@ fn phase_after_restart(upstream: &Upstream, old: &Found, new: &Found) -> Option<
         _ if old.endpoint != new.endpoint => return None,
         // Each session has asked for its server's ID.
         Upstream::Postgres(_) => Spared::On(ServerProcess::of(&new.incarnation)),
-        // The ID is `HOST:PORT/SERVER_ID@START`, and two processes cannot share a host's port. But a
-        // replaced pod keeps its name, so the sessions from before the previous probe still end.
+        // The ID is `HOST:PORT/SERVER_ID@START`, and two processes cannot share a host's port. But
+        // a replaced pod keeps its name, so the sessions from before the previous probe still end.
         Upstream::Mysql(_) if old_name.is_some() && old_name == new_name => {
             Spared::Since(Instant::now().checked_sub(SURVEY_PAUSE + SURVEY_PATIENCE)?)
         }

@@ -168,7 +168,8 @@ impl TicketStatement {
             .collect();
         let mut columns = count(names.len());
         for name in &names {
-            // The result column belongs to no table, and has a variable length and no type modifier.
+            // The result column belongs to no table, and has a variable length and no type
+            // modifier.
             let (origin, layout) = ([0; 7], [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, format]);
             columns.extend([name, &origin[..], &TEXT_OID.to_be_bytes(), &layout].concat());
         }
