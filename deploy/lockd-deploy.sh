@@ -37,7 +37,7 @@ on() {
         "${@:3}"
     } | ssh -T -o ConnectTimeout=20 -o ServerAliveInterval=20 "$host" \
         "sh -c 'if id -u | grep -qx 0; then exec bash -s; else exec sudo -n bash -s; fi'" ||
-        die "the step '$step' has failed. $outcome"
+        die "stopped in the step '$step'. $outcome"
 }
 
 # ---- These functions run on the hosts.
@@ -71,9 +71,12 @@ survey() {
     elif [[ ! $cell ]] || ! grep -qF "$cell" "$config"; then
         die "has the node $config, and ./cell is not the directory of its cell. Run this" \
             "command where that directory is, or restore its second copy"
+    elif [[ $state == installed && $data == *${directory##*/}/* ]]; then
+        die "has a node, but ./cell has its initial data, as an old copy of it would. That data" \
+            "must never be used: delete $data"
     elif [[ $state == installed && $data ]]; then
-        die "has a node, but ./cell has initial data, as an old copy of it would. That data must" \
-            "never be used: delete $data"
+        die "has a node, but ./cell has $data. If 'lockd member prepare' has just made that," \
+            "finish the change of members first: see docs/operate/cell.md. Otherwise delete it"
     fi
     for address in "${addresses[@]}"; do
         getent ahosts "${address//[][]/}" >/dev/null ||

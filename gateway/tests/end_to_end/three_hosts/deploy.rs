@@ -94,6 +94,11 @@ fn a_run_that_is_killed_after_each_step_is_finished_by_the_next() {
         team.hosts[0].run("jobs", &tick(UPDATE, cron_command()));
         assert_eq!(writes(&team.site, &team.server), [1; 3]);
 
+        let prepared = "lockd/cell/node-4";
+        team.own.run("jobs", &format!("mkdir -p {prepared}/data"));
+        team.assert_refuses(&team.command, "finish the change of members first");
+        team.own.run("jobs", &format!("rm -r {prepared}"));
+
         team.rebuild(0);
         let with_old_copy = format!("cd old; .{}", team.command);
         team.assert_refuses(&with_old_copy, "That data must never be used");
@@ -208,7 +213,7 @@ impl Team {
 
         let last = &self.hosts[2];
         last.run("root", "ip address delete 10.0.3.13/16 dev eth0");
-        self.assert_refuses(&self.command, "web-3: the step 'survey' has failed");
+        self.assert_refuses(&self.command, "web-3: stopped in the step 'survey'");
         last.run("root", "ip address add 10.0.3.13/16 dev eth0");
 
         // A node that was started by hand has none of the standard files.
