@@ -400,9 +400,10 @@ mod tests {
     }
 
     #[test]
-    fn an_auth_switch_carries_a_new_scramble() {
-        let payload = b"\xfeclient_ed25519\x0012345\0";
+    fn only_a_switch_to_native_passwords_replaces_the_scramble() {
+        let payload = b"\xfemysql_native_password\x0012345\0";
         assert_eq!(other_scramble(payload), Some(b"12345".to_vec()));
+        assert_eq!(other_scramble(b"\xfeclient_ed25519\x0012345\0"), None);
         assert_eq!(other_scramble(b"\x00\x00"), None);
     }
 }
