@@ -44,6 +44,9 @@ async fn administrator_upgrades_each_released_fence_and_removes_its_rule() {
             // With the first release, the administrator had to join the owner by hand.
             let join = "create role fence_owner nologin; grant fence_owner to boss;";
             script = format!("{join} {script}; revoke fence_owner from boss");
+            // That release also needed a right for which later ones accept pg_monitor.
+            let right = "grant pg_read_all_stats to boss with admin option";
+            bed.admin().await.batch_execute(right).await.unwrap();
         }
         boss.batch_execute(&script).await.unwrap();
         install(&config, Some(&url)).await.unwrap();

@@ -12,7 +12,8 @@ begin
   -- The server reports an internal error, "no possible grantors", if the right to grant a role
   -- comes from a membership that is not inherited. A creator has such a membership in its roles.
   exception when insufficient_privilege or internal_error then
-    raise exception '% may not change what belongs to the role fence_owner (%)', own, sqlerrm
+    raise exception '% may not change what belongs to the role fence_owner%', own,
+        case when sqlstate = 'XX000' then ' (' || sqlerrm || ')' else '' end
       using errcode = 'insufficient_privilege', hint = format('Run this as the administrator who '
         'installed the first fence on this server%s. A fence of lockd 0.4.0 or earlier loses its '
         'administrator in an upgrade to PostgreSQL 16 or later. Or, as a superuser or through your '
