@@ -3,6 +3,7 @@
 #![allow(unreachable_pub)]
 
 pub mod etcd;
+mod fixture;
 pub mod flood;
 pub mod haproxy;
 pub mod http;
@@ -24,25 +25,28 @@ pub mod zookeeper;
 use std::collections::HashSet;
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use gateway::backend::postgres::{Gateway, install, sql};
-use gateway::config::{Config, FenceMode, PostgresConfig, TlsFiles, Upstream};
+use gateway::backend::postgres::{install, sql};
+use gateway::config::{FenceMode, PostgresConfig, TlsFiles, Upstream};
 use gateway::lock_service::StaticCell;
 use gateway::rules::{TableLock, TableRule};
 use lockd_protocol::ticket::{Signer, Verifier};
 use lockd_protocol::types::{CellId, LockName, Mode, SessionId, Token};
 use lockd_testbed::Server;
+use lockd_testbed::fenced::connect_postgres;
+pub use lockd_testbed::fenced::{Connection, Database, Failure, GatewayConfig};
 use lockd_testbed::postgres::{self, Options};
 use lockd_testbed::process::Process;
-use tempfile::TempDir;
-use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::Client;
+
+pub(crate) use self::fixture::tests;
+pub use self::fixture::{Fixture, serve};
 
 const CELL: CellId = CellId(*b"the test's cell!");
 
@@ -127,8 +131,6 @@ static INSTALLING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// The shared server's database that tests copy, which is much cheaper than installing the fence.
 const TEMPLATE: &str = "installed";
 
-static DATABASES: AtomicU32 = AtomicU32::new(0);
-
 /// Logins that need a password, for the tests of authentication.
 fn access() -> Vec<String> {
     vec![
@@ -156,12 +158,21 @@ pub fn start_server_with(change: impl FnOnce(&mut Options)) -> Server {
     postgres::start(&options).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// A database with tables `orders` (guarded by `orders/%`), `stock` (by `stock/%`) and `free`.
-pub struct Bed {
-    pub server: Arc<Server>,
-    pub database: String,
-    pub dir: TempDir,
-    pub cell: StaticCell,
+/// A fixture in PostgreSQL, whose connections are the driver's own.
+pub struct Bed(pub Fixture);
+
+impl Deref for Bed {
+    type Target = Fixture;
+
+    fn deref(&self) -> &Fixture {
+        &self.0
+    }
+}
+
+impl DerefMut for Bed {
+    fn deref_mut(&mut self) -> &mut Fixture {
+        &mut self.0
+    }
 }
 
 /// A gateway that runs inside the test's process.
@@ -249,14 +260,7 @@ impl Bed {
 
     /// Chooses the name of a database that does not exist yet.
     fn named(server: Arc<Server>) -> Bed {
-        let bed = Bed {
-            server,
-            database: format!("bed{}", DATABASES.fetch_add(1, Ordering::Relaxed)),
-            dir: tempfile::tempdir().unwrap(),
-            cell: StaticCell::default(),
-        };
-        write_client_config(&bed.dir.path().join("client.toml"));
-        bed
+        Bed(Fixture::named(Database::Postgres, server))
     }
 
     /// Creates the database with its roles and tables, and installs the fence.
@@ -316,38 +320,10 @@ impl Bed {
         )
     }
 
-    pub fn config(&self) -> Config {
-        Config::parse(&self.dir.path().join("gateway.toml"), &self.config_text()).unwrap()
-    }
-
     pub fn postgres(&self) -> PostgresConfig {
         match self.config().upstream {
             Upstream::Postgres(postgres) => postgres,
             _ => panic!("not PostgreSQL"),
-        }
-    }
-
-    /// A gateway that runs inside the test's process.
-    pub async fn gateway(&self) -> Running {
-        self.gateway_with(|_| {}).await
-    }
-
-    pub async fn gateway_with(&self, change: impl FnOnce(&mut Config)) -> Running {
-        let mut config = self.config();
-        // Disable the sweep of old marks: it would ask the stub lock service, which does not know
-        // the test's tickets.
-        config.sweep_interval = None;
-        change(&mut config);
-        let Upstream::Postgres(postgres) = &config.upstream else {
-            panic!("not PostgreSQL")
-        };
-        let cell = Arc::new(self.cell.clone());
-        let gateway = Gateway::new(&config, postgres, verifier(), cell).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        Running {
-            address,
-            task: tokio::spawn(Arc::new(gateway).serve(listener)),
         }
     }
 
@@ -361,24 +337,6 @@ impl Bed {
             postgres.pooler = pooler.map(pgbouncer::PrivatePooler::config);
         })
         .await
-    }
-
-    /// A gateway in a process of its own.
-    pub fn gateway_process(&self) -> GatewayProcess {
-        let file = self.dir.path().join("gateway.toml");
-        std::fs::write(&file, self.config_text()).unwrap();
-        start_gateway(&file)
-    }
-
-    /// Returns the value in the first row of a table.
-    pub async fn value(&self, table: &str) -> String {
-        let sql = format!("select v from {table} where id = 1");
-        self.admin()
-            .await
-            .query_one(&sql, &[])
-            .await
-            .unwrap()
-            .get(0)
     }
 
     /// Waits until the admission of `token` for `orders/1` has timed out on an older write, and
@@ -401,11 +359,6 @@ impl Bed {
         .await;
     }
 
-    /// Returns a URL that leads through a gateway.
-    pub fn url(&self, role: &str, address: impl Display) -> String {
-        format!("postgres://{role}@{address}/{}", self.database)
-    }
-
     /// Connects as the application through a gateway.
     pub async fn app(&self, gateway: &Running) -> Client {
         connect(&self.url("app", gateway.address)).await
@@ -423,11 +376,7 @@ impl Bed {
         address: impl Display,
         tickets: &[(&str, u64)],
     ) -> Result<Client, tokio_postgres::Error> {
-        let mut config: tokio_postgres::Config = self.url("app", address).parse()?;
-        config.options(format!("-c fence.ticket={}", ticket_list(tickets)));
-        let (client, connection) = config.connect(NoTls).await?;
-        tokio::spawn(connection);
-        Ok(client)
+        connect_postgres(&self.url("app", address), Some(&ticket_list(tickets))).await
     }
 
     /// Connects like [`Bed::holder`], with a raw protocol client.
@@ -530,9 +479,7 @@ pub async fn connect(url: &str) -> Client {
 }
 
 pub async fn try_connect(url: &str) -> Result<Client, tokio_postgres::Error> {
-    let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-    tokio::spawn(connection);
-    Ok(client)
+    connect_postgres(url, None).await
 }
 
 /// Returns the SQLSTATE and the message of a result that must be an error.

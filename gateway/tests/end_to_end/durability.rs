@@ -233,7 +233,7 @@ impl Database for MysqlBed {
     }
 
     fn present(&self, lock: u64, token: u64) -> String {
-        MysqlBed::present(self, &[(&format!("orders/{lock}"), token)])
+        self.0.present(&[(&format!("orders/{lock}"), token)])
     }
 
     async fn data(&self) -> Vec<String> {

@@ -49,7 +49,7 @@ impl Server for Bed {
     type App = PostgresApp;
 
     async fn gateway(&self) -> Running {
-        Bed::gateway(self).await
+        self.0.gateway().await
     }
 
     async fn app(&self, gateway: &Running) -> PostgresApp {
@@ -87,7 +87,7 @@ impl Server for MysqlBed {
     type App = MysqlApp;
 
     async fn gateway(&self) -> Running {
-        MysqlBed::gateway(self).await
+        self.0.gateway().await
     }
 
     async fn app(&self, gateway: &Running) -> Self::App {

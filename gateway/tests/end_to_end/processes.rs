@@ -116,7 +116,7 @@ async fn after_a_crash_only_granted_tokens_are_admitted() {
         .batch_execute("update orders set v = 'before' where id = 1")
         .await
         .unwrap();
-    let Bed { server, .. } = bed;
+    let server = bed.0.server;
     let mut server = Arc::into_inner(server).unwrap();
     for crash in [true, false] {
         if crash {

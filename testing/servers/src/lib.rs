@@ -4,6 +4,7 @@
 //!
 //! - [`postgres`], [`mariadb`], [`redis`], [`nginx`], [`pgbouncer`], [`etcd`], [`zookeeper`]: each
 //!   has a `start`, whose error names the package to install if the server is missing.
+//! - [`fenced`]: a connection to any of the three databases, and a gateway's configuration.
 //! - [`prometheus`]: evaluates the shipped alerts.
 //! - [`Pair`]: a primary and a replica that fail over, for each of the three databases.
 //! - [`Frozen`]: stops all processes of a server.
@@ -21,6 +22,7 @@ pub mod cell;
 pub mod disk;
 pub mod etcd;
 pub mod faketime;
+pub mod fenced;
 #[cfg(target_os = "linux")]
 pub mod forwarder;
 mod frozen;

@@ -1,19 +1,17 @@
 //! MariaDB fixtures: a private server, guarded databases, and gateways in front of them.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, Weak};
 
-use gateway::backend::mysql::{Gateway, install};
-use gateway::config::{Config, MysqlConfig, Upstream};
-use gateway::lock_service::StaticCell;
+use gateway::backend::mysql::install;
+use gateway::config::{MysqlConfig, Upstream};
+use lockd_testbed::fenced::connect_mysql;
 use lockd_testbed::{Server, mariadb};
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Error, Opts, OptsBuilder, Row};
-use tempfile::TempDir;
-use tokio::net::TcpListener;
+use mysql_async::{Conn, Error, Row};
 
-use super::{GatewayProcess, Running, start_gateway, ticket, until, verifier, write_client_config};
+use super::{Database, Fixture, Running, until};
 
 /// The server that all tests share. It stops when its last user drops it.
 static SHARED: Mutex<Weak<Server>> = Mutex::new(Weak::new());
@@ -21,8 +19,6 @@ static SHARED: Mutex<Weak<Server>> = Mutex::new(Weak::new());
 /// Serializes installations, because accounts and procedures belong to the whole server and two
 /// sessions cannot change the same one at once.
 static INSTALLING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
-static DATABASES: AtomicU32 = AtomicU32::new(0);
 
 /// The statement with which pools clear the ticket variable. It changes none of a connection's
 /// locks.
@@ -58,15 +54,21 @@ pub fn start_server_with(flags: &[&str], files: &[(&str, Vec<u8>)]) -> Server {
     mariadb::start(&flags, files).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// A test database with tables `orders` (guarded by `orders/%`), `stock` (by `stock/%`) and `free`.
-/// A server has one fence, so each test's lock names begin with the name of its database.
-pub struct MysqlBed {
-    pub server: Arc<Server>,
-    pub database: String,
-    pub dir: TempDir,
-    pub cell: StaticCell,
-    /// Further guard rules, as TOML.
-    pub rules: String,
+/// A fixture in MariaDB or MySQL, whose connections are the driver's own.
+pub struct MysqlBed(pub Fixture);
+
+impl Deref for MysqlBed {
+    type Target = Fixture;
+
+    fn deref(&self) -> &Fixture {
+        &self.0
+    }
+}
+
+impl DerefMut for MysqlBed {
+    fn deref_mut(&mut self) -> &mut Fixture {
+        &mut self.0
+    }
 }
 
 const TABLES: [&str; 6] = [
@@ -98,23 +100,9 @@ impl MysqlBed {
         MysqlBed::on(Arc::new(start_server(&[]))).await
     }
 
-    /// Adds a guard rule. The lock's name is prefixed with the database.
-    pub fn add_rule(&mut self, table: &str, lock: &str) {
-        let database = &self.database;
-        self.rules += &format!("[[guard]]\ntable = \"{table}\"\nlock = \"{database}/{lock}\"\n");
-    }
-
     /// A fresh database on this server, with the fence installed.
     pub async fn on(server: Arc<Server>) -> MysqlBed {
-        let number = DATABASES.fetch_add(1, Ordering::Relaxed);
-        let bed = MysqlBed {
-            server,
-            database: format!("bed{number}"),
-            dir: tempfile::tempdir().unwrap(),
-            cell: StaticCell::default(),
-            rules: String::new(),
-        };
-        write_client_config(&bed.dir.path().join("client.toml"));
+        let bed = MysqlBed(Fixture::named(Database::Mysql, server));
         {
             let _installing = INSTALLING.lock().await;
             let mut root = connect(&bed.server.url("root", "mysql")).await;
@@ -169,11 +157,6 @@ impl MysqlBed {
         number(&mut self.admin().await, latest).await
     }
 
-    /// Returns the full name that a lock has in this test fixture.
-    pub fn lock(&self, lock: &str) -> String {
-        format!("{}/{lock}", self.database)
-    }
-
     /// Returns the database connections that wait for a row lock. Avoids `innodb_trx`, because
     /// frequent polling keeps that table's cache from being refreshed.
     pub async fn lock_waiters(&self) -> Vec<u32> {
@@ -201,17 +184,6 @@ impl MysqlBed {
         for statement in body.split("\n//\n").filter(|part| !part.trim().is_empty()) {
             run(&mut admin, statement).await.unwrap();
         }
-    }
-
-    /// Builds the statement that presents tickets for one transaction.
-    pub fn present(&self, tickets: &[(&str, u64)]) -> String {
-        let tickets = self.tickets(tickets);
-        format!("set @fence_transaction_ticket = '{tickets}'")
-    }
-
-    pub fn tickets(&self, tickets: &[(&str, u64)]) -> String {
-        let one = |(lock, token): &(&str, u64)| ticket(&self.lock(lock), *token);
-        tickets.iter().map(one).collect::<Vec<_>>().join(" ")
     }
 
     pub async fn install(&self) {
@@ -257,20 +229,11 @@ impl MysqlBed {
         )
     }
 
-    pub fn config(&self) -> Config {
-        Config::parse(&self.dir.path().join("gateway.toml"), &self.config_text()).unwrap()
-    }
-
     pub fn mysql(&self) -> MysqlConfig {
         match self.config().upstream {
             Upstream::Mysql(mysql) => mysql,
             _ => panic!("not MariaDB"),
         }
-    }
-
-    /// Starts a gateway inside the test's process.
-    pub async fn gateway(&self) -> Running {
-        self.gateway_with(|_| {}).await
     }
 
     /// Starts a gateway that sweeps old marks as often as allowed. The test needs a database server
@@ -279,43 +242,6 @@ impl MysqlBed {
         let often = Some(gateway::limits::SWEEP_INTERVAL_MIN);
         self.gateway_with(|config| config.sweep_interval = often)
             .await
-    }
-
-    pub async fn gateway_with(&self, change: impl FnOnce(&mut Config)) -> Running {
-        let mut config = self.config();
-        // Disable the sweep of old marks: it would remove the marks of all tests that share the
-        // database server.
-        config.sweep_interval = None;
-        change(&mut config);
-        let Upstream::Mysql(mysql) = &config.upstream else {
-            panic!("not MariaDB")
-        };
-        let cell = Arc::new(self.cell.clone());
-        let gateway = Gateway::new(&config, mysql, verifier(), cell).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        Running {
-            address,
-            task: tokio::spawn(Arc::new(gateway).serve(listener)),
-        }
-    }
-
-    /// Starts a gateway as a separate process.
-    pub fn gateway_process(&self) -> GatewayProcess {
-        let file = self.dir.path().join("gateway.toml");
-        std::fs::write(&file, self.config_text()).unwrap();
-        start_gateway(&file)
-    }
-
-    /// Returns the value in the first row of a table.
-    pub async fn value(&self, table: &str) -> String {
-        let sql = format!("select v from {table} where id = 1");
-        self.admin().await.query_first(sql).await.unwrap().unwrap()
-    }
-
-    /// Returns a URL that leads through a gateway.
-    pub fn url(&self, account: &str, address: SocketAddr) -> String {
-        format!("mysql://{account}@{address}/{}", self.database)
     }
 
     /// Connects as the application through a gateway.
@@ -393,16 +319,12 @@ pub async fn connect(url: &str) -> Conn {
 }
 
 pub async fn try_connect(url: &str) -> Result<Conn, Error> {
-    Conn::new(options(url)).await
+    connect_mysql(url, None).await
 }
 
 /// Connects with signed tickets in the connection attribute `fence_ticket`.
 pub async fn try_connect_with_tickets(url: &str, tickets: &str) -> Result<Conn, Error> {
-    Conn::new(options(url).connect_attribute("fence_ticket", tickets)).await
-}
-
-fn options(url: &str) -> OptsBuilder {
-    OptsBuilder::from_opts(Opts::from_url(url).unwrap()).prefer_socket(false)
+    connect_mysql(url, Some(tickets)).await
 }
 
 /// Runs a statement and discards its result.

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{Running, until, verifier, write_client_config};
+use super::{Database, Fixture, GatewayConfig, Running, until, verifier, write_client_config};
 
 /// How long a reply may take before a test fails.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -167,6 +167,11 @@ impl RedisBed {
         SocketAddr::from(([127, 0, 0, 1], self.server.port()))
     }
 
+    /// Returns the contents of `gateway.toml`.
+    pub fn settings(&self) -> GatewayConfig {
+        settings(&self.server.address(), self.is_in_data)
+    }
+
     pub fn config_text(&self) -> String {
         let (own, app) = match self.is_in_data {
             true => ("password = \"gateway\"\nfence = \"data\"", ""),
@@ -244,6 +249,32 @@ impl RedisBed {
         assert_eq!(client.show(tickets).await, "+OK", "{tickets:?}");
         client
     }
+}
+
+impl From<RedisBed> for Fixture {
+    fn from(bed: RedisBed) -> Fixture {
+        assert!(!bed.is_in_data, "a fixture's fence is the access list");
+        Fixture::named(Database::Redis, Arc::new(bed.server))
+    }
+}
+
+/// Returns the settings of a gateway in front of the server at this address.
+pub fn settings(address: &str, is_in_data: bool) -> GatewayConfig {
+    let common = r#"
+        listen = "127.0.0.1:0"
+        cell.client_config = "client.toml"
+        redis = { user = "lockd-gateway", free = ["free:*"] }
+        guard = [
+          { keys = "orders:*", lock = "orders/%" },
+          { keys = "stock:*", lock = "stock/%" },
+          { keys = ["item:{id}", "item:{id}:*"], lock = "items/{id}" },
+        ]"#;
+    let (host, port) = address.split_once(':').unwrap();
+    let settings = GatewayConfig::parse(common).with_server(match is_in_data {
+        true => "password = 'gateway'\nfence = 'data'",
+        false => "password = \"gateway's\"\napp = [{ name = 'app', password = 'app' }]",
+    });
+    settings.with_server(&format!("host = '{host}'\nport = {port}"))
 }
 
 /// Adds a guard rule to a configuration: the keys `invoice:*` are covered by the locks

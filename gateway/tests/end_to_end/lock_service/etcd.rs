@@ -120,14 +120,9 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_postgresql() {
     let (stale, holder) = change_hands(&etcd, "orders/1", client).await;
     waits_for_etcd(&mut etcd, &holder, client).await;
     drop(gateway);
-    let Bed { server, .. } = bed;
-    let mut server = Arc::into_inner(server).unwrap();
-    server.crash();
-    server.run().unwrap();
-    let bed = Bed {
-        server: Arc::new(server),
-        ..bed
-    };
+    let mut bed = bed;
+    bed.own_server().crash();
+    bed.own_server().run().unwrap();
     let gateway = serve(&etcd, bed.dir.path(), &bed.config_text());
     let client = async || Postgres::connect(bed.url("app", gateway.address)).await;
     knows_no_less(&stale, &holder.ticket(), client).await;
@@ -150,14 +145,9 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_mariadb() {
     let (stale, holder) = change_hands(&etcd, &lock, client).await;
     waits_for_etcd(&mut etcd, &holder, client).await;
     drop(gateway);
-    let MysqlBed { server, .. } = bed;
-    let mut server = Arc::into_inner(server).unwrap();
-    server.crash();
-    server.run().unwrap();
-    let bed = MysqlBed {
-        server: Arc::new(server),
-        ..bed
-    };
+    let mut bed = bed;
+    bed.own_server().crash();
+    bed.own_server().run().unwrap();
     let gateway = serve(&etcd, bed.dir.path(), &bed.config_text());
     let client = async || Mariadb::connect(bed.url("app", gateway.address)).await;
     knows_no_less(&stale, &holder.ticket(), client).await;

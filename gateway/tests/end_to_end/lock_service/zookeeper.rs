@@ -79,12 +79,9 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
 
     // If the database may have forgotten its marks, the gateway asks ZooKeeper for the holder.
     drop(gateway);
-    let Bed { server, .. } = bed;
-    let mut server = Arc::into_inner(server).unwrap();
-    server.crash();
-    server.run().unwrap();
-    let server = Arc::new(server);
-    let bed = Bed { server, ..bed };
+    let mut bed = bed;
+    bed.own_server().crash();
+    bed.own_server().run().unwrap();
     let gateway = serve(&zookeeper, &bed);
     let client = async || Postgres::connect(bed.url("app", gateway.address)).await;
     knows_no_less(&first.ticket, &next.ticket, client).await;

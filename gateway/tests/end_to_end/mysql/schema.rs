@@ -146,7 +146,8 @@ async fn notes_bed(mut bed: MysqlBed, more: &str) -> MysqlBed {
     .await
     .unwrap();
     bed.add_rule("notes", "notes/{id}");
-    bed.rules += &more.replace("{db}", &bed.database);
+    let more = more.replace("{db}", &bed.database);
+    bed.rules += &more;
     bed.install().await;
     bed
 }

@@ -452,9 +452,7 @@ impl Rest {
 }
 
 fn take_server(bed: Bed) -> (lockd_testbed::Server, Rest) {
-    let Bed {
-        server, database, ..
-    } = bed;
+    let (server, database) = (bed.0.server, bed.0.database);
     (
         Arc::into_inner(server).expect("the server is shared"),
         Rest { database },
