@@ -4,7 +4,7 @@
 mod cpu;
 pub mod environment;
 
-pub(crate) use cpu::{BACKEND_EXIT_TIME, own_cpu_of};
+pub(crate) use cpu::own_cpu_of;
 pub use cpu::{CpuMeter, machine_cpu, own_cpu};
 pub use environment::Machine;
 
@@ -103,6 +103,25 @@ pub(crate) fn is_busy(pid: u32) -> bool {
         let state = stat_fields(&stat).and_then(|mut fields| fields.next());
         matches!(state, Some("R" | "D"))
     })
+}
+
+/// Waits until a server and its relay have handled the end of the connections that were closed.
+/// Each end wakes the next process at once, so one of them is busy until the last backend has gone.
+pub(crate) async fn until_idle(server: u32, relay: Option<u32>) {
+    // One check can miss work that moves between processes.
+    let mut idle_checks = 0;
+    // A server with lasting work of its own, such as a vacuum, is not waited for.
+    let limit = Instant::now() + Duration::from_secs(2);
+    while idle_checks < 3 && Instant::now() < limit {
+        // The pause also lets the forwarders on this thread run.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let mut processes = family_of(server).into_iter().chain(relay);
+        idle_checks = if processes.any(is_busy) {
+            0
+        } else {
+            idle_checks + 1
+        };
+    }
 }
 
 fn kib_of(text: &str, field: &str) -> Option<u64> {

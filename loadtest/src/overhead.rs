@@ -10,6 +10,7 @@ pub mod report;
 pub mod ticket;
 pub mod tool;
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,8 +19,10 @@ use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_harness::names::Named as _;
 use lockd_harness::upstream::Starter;
 use lockd_testbed::cell::OwnCell;
+use lockd_testbed::fenced::GatewayConfig;
+use lockd_testbed::process::Process;
 
-use crate::machine::{BACKEND_EXIT_TIME, CpuMeter, Machine};
+use crate::machine::{self, CpuMeter, Machine};
 use crate::peer::servers::reason;
 use crate::run::report::several;
 use report::{Overhead, Row};
@@ -171,8 +174,14 @@ impl BedSetup<'_> {
         keeper.map_err(reason)
     }
 
-    fn gateway(&self) -> Starter {
-        Starter::new(self.program, self.gateway, self.directory, self.cell.into())
+    /// Installs the fence, and starts a gateway.
+    async fn start_gateway(
+        &self,
+        settings: &GatewayConfig,
+        admin_url: &str,
+    ) -> Result<(Process, SocketAddr), String> {
+        let starter = Starter::new(self.program, self.gateway, self.directory, self.cell.into());
+        starter.guard(settings, admin_url).await.map_err(words)
     }
 }
 
@@ -232,7 +241,7 @@ async fn one_round(
         Database::Redis => redis::run(load, way, clients, duration).await?,
     };
     // The exit of this round's backends must not count in the next round.
-    tokio::time::sleep(BACKEND_EXIT_TIME).await;
+    machine::until_idle(bed.keeper.pid(), way.relay).await;
     let relay = relay.map_or(Duration::ZERO, |relay| relay.spent());
     Ok(Sample::new(measured, server.spent(), relay))
 }

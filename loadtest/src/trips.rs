@@ -213,8 +213,6 @@ async fn take_turns(
         turns.push((*stage, direct, &mut row.direct));
         turns.push((*stage, fenced, &mut row.fenced));
     }
-    // Counting has closed connections, whose exit would distort the first round's CPU time.
-    tokio::time::sleep(machine::BACKEND_EXIT_TIME).await;
     for _ in 0..arguments.rounds {
         for (stage, session, figures) in &mut turns {
             add_round(figures, stage, client, session, duration).await?;
@@ -241,6 +239,8 @@ async fn count_trips(
     if arguments.gateway_delay.is_zero() && arguments.rounds > 0 {
         fenced = warm_up(client, row, stage, Way::LocalGateway).await?;
     }
+    // Counting has closed connections, whose exit would distort the first round's CPU time.
+    machine::until_idle(stage.keeper.pid(), Some(stage.upstream.gateway_pid())).await;
     stage.set_delays(arguments.gateway_delay, arguments.database_delay);
     Ok([direct, fenced])
 }

@@ -1,8 +1,7 @@
 //! The application's view of the data behind the gateway: one record to write and read.
 
-pub mod mariadb;
-pub mod postgres;
-pub mod redis;
+mod mariadb;
+mod redis;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,6 +11,7 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use lockd_testbed::fenced::connect_postgres;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -210,7 +210,7 @@ impl Writer {
                 id,
             } => {
                 let connecting = async {
-                    let connected = postgres::connect(connection, startup_ticket).await;
+                    let connected = connect_postgres(connection, startup_ticket).await;
                     let client = connected.map_err(sql_error)?;
                     let update = format!("UPDATE {table} SET state = $1 WHERE id = $2");
                     Ok(Writer::Row {

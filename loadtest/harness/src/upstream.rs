@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use gateway::backend;
 use gateway::config::{self, Config};
+use lockd_testbed::fenced::GatewayConfig;
 use lockd_testbed::process::{Process, ProcessError};
 
 use self::database::Database;
@@ -125,16 +126,15 @@ impl Locks {
         }
     }
 
-    /// Returns this service's section of the gateway's configuration.
-    fn section(&self) -> String {
+    /// Adds this service's section to the gateway's configuration.
+    fn add_to(&self, settings: GatewayConfig) -> GatewayConfig {
         match self {
-            Locks::Cell(file) => {
-                let file = file.display().to_string();
-                format!("[cell]\nclient_config = {file:?}\n")
-            }
+            Locks::Cell(file) => settings.with_cell(file),
             Locks::Other {
                 service, endpoints, ..
-            } => format!("[locks]\nservice = {service:?}\nendpoints = {endpoints:?}\n"),
+            } => settings
+                .set("locks.service", *service)
+                .set("locks.endpoints", endpoints.clone()),
         }
     }
 }
@@ -351,7 +351,7 @@ impl Starter {
     }
 
     async fn embedded(self) -> Result<Upstream, UpstreamError> {
-        self.configure("[store]\ndata = \"store\"\n")?;
+        self.configure(&GatewayConfig::parse("store.data = 'store'"))?;
         let (gateway, address) = self.start().await?;
         let key = crate::target::LOCK.to_owned();
         Ok(Upstream {
@@ -368,7 +368,7 @@ impl Starter {
     async fn postgres(self, admin_url: &str, what: &str) -> Result<Upstream, UpstreamError> {
         let created = Database::create(admin_url).await;
         let database = created.map_err(UpstreamError::Postgres)?;
-        let settings = database.gateway_section() + &self.rule(TABLE);
+        let settings = self.add_rule(database.gateway_settings(), TABLE);
         match self.guard(&settings, &database.admin_url()).await {
             Ok((gateway, address)) => Ok(Upstream {
                 starter: self,
@@ -394,7 +394,7 @@ impl Starter {
     async fn mariadb(self, admin_url: &str) -> Result<Upstream, UpstreamError> {
         let created = mariadb::Database::create(admin_url).await;
         let database = created.map_err(UpstreamError::Mariadb)?;
-        let settings = database.gateway_section() + &self.rule(mariadb::TABLE);
+        let settings = self.add_rule(database.gateway_settings(), mariadb::TABLE);
         let (gateway, address) = self.guard(&settings, &database.admin_url()).await?;
         Ok(Upstream {
             starter: self,
@@ -423,14 +423,11 @@ impl Starter {
         })
     }
 
-    /// Returns the lines that follow an SQL server's section in the configuration.
-    fn rule(&self, table: &str) -> String {
+    /// Adds the guard rule for a table, if the run has rules.
+    fn add_rule(&self, settings: GatewayConfig, table: &str) -> GatewayConfig {
         match self.has_rules {
-            true => format!(
-                "[[guard]]\ntable = {table:?}\nlock = {:?}\n",
-                self.lock_pattern()
-            ),
-            false => String::new(),
+            true => settings.with_guard(table, &self.lock_pattern()),
+            false => settings,
         }
     }
 
@@ -440,9 +437,12 @@ impl Starter {
     }
 
     /// Configures the gateway, installs its fence, and starts it.
-    async fn guard(
+    ///
+    /// # Errors
+    /// [`UpstreamError`].
+    pub async fn guard(
         &self,
-        settings: &str,
+        settings: &GatewayConfig,
         admin_url: &str,
     ) -> Result<(Process, SocketAddr), UpstreamError> {
         self.configure(settings)?;
@@ -493,13 +493,10 @@ impl Starter {
         Err(UpstreamError::Install(format!("{program}: {reason}")))
     }
 
-    /// Writes the gateway's configuration, with `settings` as the upstream's section.
-    pub fn configure(&self, settings: &str) -> Result<Config, UpstreamError> {
-        let path = self.config();
-        let (listen, locks) = (self.listen, self.locks.section());
-        let text = format!("listen = \"{listen}\"\n\n{settings}\n{locks}");
-        std::fs::write(&path, text)?;
-        Ok(Config::load(&path).map_err(io::Error::other)?)
+    /// Writes the gateway's configuration: `settings` with its address and its lock service.
+    pub fn configure(&self, settings: &GatewayConfig) -> io::Result<()> {
+        let settings = settings.clone().set("listen", self.listen.to_string());
+        std::fs::write(self.config(), self.locks.add_to(settings).to_string())
     }
 
     /// Starts the configured gateway, and returns it with its listening address.

@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use super::failover::database::Database;
 use super::plan::LONGEST_TTL;
 use super::reason;
-use crate::connection::Connection;
+use crate::connection::{self, Connection};
 
 /// Pause after each round.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -91,7 +91,7 @@ impl FenceArgs {
             Database::Mariadb => include_str!("handovers/sabotage_mariadb.sql"),
             _ => include_str!("handovers/sabotage_postgres.sql"),
         };
-        let changed = Connection::open(admin_url).await?.run(script).await;
+        let changed = connection::open(admin_url).await?.try_run(script).await;
         changed
             .map(drop)
             .map_err(|error| format!("cannot sabotage the fence: {error}"))
@@ -220,7 +220,7 @@ impl Rounds {
         let gateways = &self.site.gateways;
         let [first, second] = [(); 2].map(|()| &gateways[rand::random_range(0..gateways.len())]);
 
-        let mut plain = Connection::open(first).await?;
+        let mut plain = connection::open(first).await?;
         self.note_refusal(self.begin(&mut plain, None).await)?;
         let old = session
             .lock(lock.as_str())
@@ -230,7 +230,7 @@ impl Rounds {
         let mut borrowed = self
             .write_under(first, Proof::TransactionTicket, &old)
             .await?;
-        borrowed.run("commit").await?;
+        borrowed.try_run("commit").await?;
         self.note_refusal(self.begin(&mut borrowed, None).await)?;
         let mut late = self.write_under(first, old_proof, &old).await?;
         let old_login = old.login(first).map_err(reason)?;
@@ -242,23 +242,23 @@ impl Rounds {
             .await
             .map_err(reason)?;
         let mut successor = self.write_under(second, new_proof, &new).await?;
-        successor.run("commit").await?;
-        if late.run("commit").await.is_ok() {
+        successor.try_run("commit").await?;
+        if late.try_run("commit").await.is_ok() {
             self.note_stale(format!(
                 "a transaction with a {old_proof:?} of {lock} committed after the next holder's"
             ));
         }
-        let committed = borrowed.run("commit").await;
+        let committed = borrowed.try_run("commit").await;
         if committed.is_err() {
             sleep(STOPPED_WITHIN).await;
         }
-        self.note_refusal(plain.run("commit").await)?;
+        self.note_refusal(plain.try_run("commit").await.map_err(reason))?;
         if let Err(error) = committed {
-            self.note_disturbance(&error);
+            self.note_disturbance(&error.to_string());
         }
         if old_proof == Proof::Login {
             // A driver reconnects when the fence has ended its connection.
-            if Connection::open(&old_login).await.is_ok() {
+            if connection::open(&old_login).await.is_ok() {
                 self.note_stale(format!("a login under an ended grant of {lock} succeeded"));
             }
             self.tally.borrow_mut().logins += 1;
@@ -289,9 +289,9 @@ impl Rounds {
     ) -> Result<Connection, String> {
         let tickets = guard.tickets();
         let mut connection = match proof {
-            Proof::TransactionTicket => Connection::open(url).await?,
-            Proof::StartupTicket => Connection::open_under(url, Some(&tickets)).await?,
-            Proof::Login => Connection::open(&guard.login(url).map_err(reason)?).await?,
+            Proof::TransactionTicket => connection::open(url).await?,
+            Proof::StartupTicket => connection::open_under(url, Some(&tickets)).await?,
+            Proof::Login => connection::open(&guard.login(url).map_err(reason)?).await?,
         };
         let ticket = (proof == Proof::TransactionTicket).then_some(tickets.as_str());
         self.begin(&mut connection, ticket).await?;
@@ -306,7 +306,7 @@ impl Rounds {
             statements.insert(1, self.site.database.present(ticket));
         }
         for statement in statements {
-            connection.run(&statement).await?;
+            connection.try_run(&statement).await?;
         }
         Ok(())
     }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use lockd_testbed::fenced::connect_mysql;
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Error, Opts, OptsBuilder, Statement};
+use mysql_async::{Conn, Error, Statement};
 
 use super::{Driver, DriverError, Guard, Released, WHILE_CONNECTED, polling, random_owner};
 
@@ -229,13 +230,8 @@ impl Guard for MariadbGuard {
 }
 
 async fn connect(url: &str) -> Result<Conn, DriverError> {
-    let failed = |why: String| DriverError::new(format!("cannot connect: {why}"));
-    let server = Opts::from_url(url).map_err(|error| failed(error.to_string()))?;
-    // Connect over TCP like every other driver, not over the server's Unix socket.
-    let opts = OptsBuilder::from_opts(server).prefer_socket(false);
-    Conn::new(opts)
-        .await
-        .map_err(|error| failed(error.to_string()))
+    let connected = connect_mysql(url, None).await;
+    connected.map_err(|error| DriverError::new(format!("cannot connect: {error}")))
 }
 
 async fn make_tables(connection: &mut Conn) -> Result<(), Error> {

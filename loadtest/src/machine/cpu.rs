@@ -7,9 +7,6 @@ use rustix::time::ClockId;
 
 use super::{family_of, stat_fields, stat_of};
 
-/// Time for PostgreSQL's backend processes to exit after their clients have disconnected.
-pub(crate) const BACKEND_EXIT_TIME: Duration = Duration::from_millis(50);
-
 /// Measures the user and system CPU time of a process and all its descendants.
 ///
 /// Linux reports the time of a running process exactly, but that of exited children only in clock

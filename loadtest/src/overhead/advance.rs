@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::BedSetup;
 use super::ticket::Ticket;
-use crate::connection::Connection;
+use crate::connection::{self, Connection};
 use crate::machine::{latencies, nanoseconds};
 use crate::run::latency::{self, Latency};
 
@@ -31,8 +31,6 @@ const REFUSED_WITHIN: Duration = Duration::from_secs(10);
 pub struct Site {
     /// The application's URL at the gateway.
     pub url: String,
-    /// Builds the statement that presents a ticket for the open transaction.
-    pub present: fn(&str) -> String,
     /// Builds the statement that increments a row.
     pub write: fn(usize) -> String,
 }
@@ -55,7 +53,7 @@ pub struct Advances {
 /// # Errors
 /// If a step fails, or a session of an old holder is not refused.
 pub async fn measure(times: u32, place: &BedSetup<'_>, site: &Site) -> Result<Advances, String> {
-    let mut newcomer = Connection::open(&site.url).await?;
+    let mut newcomer = connection::open(&site.url).await?;
     let mut held = Ticket::acquire(place.holder, LOCK).await?;
     // The first transaction includes the ticket's admission.
     site.transact(&mut newcomer, held.text(), 1).await?;
@@ -95,7 +93,7 @@ impl Site {
     async fn keep_writing(&self, ticket: &str) -> Result<JoinSet<String>, String> {
         let mut writing = JoinSet::new();
         for row in 2..2 + BUSY_SESSIONS {
-            let mut session = Connection::open(&self.url).await?;
+            let mut session = connection::open(&self.url).await?;
             let (site, ticket) = (self.clone(), ticket.to_owned());
             writing.spawn(async move {
                 loop {
@@ -115,15 +113,7 @@ impl Site {
         ticket: &str,
         row: usize,
     ) -> Result<(), String> {
-        for statement in [
-            "begin",
-            &(self.present)(ticket),
-            &(self.write)(row),
-            "commit",
-        ] {
-            session.run(statement).await?;
-        }
-        Ok(())
+        Ok(session.transact(ticket, &[&(self.write)(row)]).await?)
     }
 
     /// Passes the lock to its next holder and presents the new ticket.
@@ -136,11 +126,11 @@ impl Site {
     ) -> Result<Ticket, String> {
         held.release().await?;
         let next = Ticket::acquire(place.holder, LOCK).await?;
-        newcomer.run("begin").await?;
-        let begun = Instant::now();
-        newcomer.run(&(self.present)(next.text())).await?;
+        newcomer.try_run("begin").await?;
+        let (present, begun) = (newcomer.database().present(next.text()), Instant::now());
+        newcomer.try_run(&present).await?;
         took.saturating_record(nanoseconds(begun.elapsed()));
-        newcomer.run("commit").await?;
+        newcomer.try_run("commit").await?;
         Ok(next)
     }
 }

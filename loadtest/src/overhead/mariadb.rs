@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use gateway::backend::mysql::install::install;
-use gateway::config::Upstream;
 use lockd_harness::keeper::Kept;
-use mysql_async::prelude::Queryable as _;
+use lockd_testbed::fenced::{Connection, Failure, GatewayConfig};
 use tokio::process::Command;
 
 use super::advance::Site;
@@ -46,17 +44,12 @@ const SCRIPT_FILE: &str = "statement.lua";
 pub async fn start(place: &BedSetup<'_>) -> Result<Bed, String> {
     let keeper = place.keep(Kept::Mariadb).await?;
     let url = keeper.url();
-    let server = fill(url).await.map_err(words)?;
-    let settings = format!(
-        "[mysql]\nurl = \"mysql://fence_gateway:secret@127.0.0.1:{server}/shop\"\n\
-         fenced_users = [\"{HOLDER}\"]\n\n\
-         [[guard]]\ntable = \"guarded\"\nlock = \"{LOCK_PATTERN}\"\n"
-    );
-    let starter = place.gateway();
-    if let Upstream::Mysql(config) = starter.configure(&settings).map_err(words)?.upstream {
-        install(&config, Some(url)).await.map_err(words)?;
-    }
-    let (gateway, address) = starter.start().await.map_err(words)?;
+    let server = mysql_async::Opts::from_url(url).map_err(words)?.tcp_port();
+    fill(url).await?;
+    let own = format!("mysql://fence_gateway:secret@127.0.0.1:{server}/shop");
+    let settings = GatewayConfig::new(&own).with_guard("guarded", LOCK_PATTERN);
+    let settings = settings.set("mysql.fenced_users", vec![HOLDER]);
+    let (gateway, address) = place.start_gateway(&settings, url).await?;
     std::fs::write(place.directory.join(SCRIPT_FILE), SCRIPT).map_err(words)?;
     let through = |name, guarded| Way {
         name,
@@ -91,34 +84,31 @@ pub async fn start(place: &BedSetup<'_>) -> Result<Bed, String> {
 pub fn site(port: u16) -> Site {
     Site {
         url: format!("mysql://app:app@127.0.0.1:{port}/shop"),
-        present: |ticket| format!("set @fence_transaction_ticket = '{ticket}'"),
         write: |row| format!("update guarded set balance = balance + 1 where id = {row}"),
     }
 }
 
-/// Creates two identical tables and their users. Returns the server's port.
-async fn fill(url: &str) -> Result<u16, mysql_async::Error> {
-    let options = mysql_async::Opts::from_url(url)?;
-    let port = options.tcp_port();
-    let mut admin = mysql_async::Conn::new(options).await?;
-    admin.query_drop("create database shop").await?;
+/// Creates two identical tables and their users.
+async fn fill(url: &str) -> Result<(), Failure> {
+    let mut statements = vec!["create database shop".to_owned()];
     for table in ["plain", "guarded"] {
-        let create = format!(
-            "create table shop.{table} (id int primary key, balance int not null) engine = innodb"
-        );
-        admin.query_drop(create).await?;
-        let fill = format!("insert into shop.{table} select seq, 0 from mysql.seq_1_to_{ROWS}");
-        admin.query_drop(fill).await?;
+        statements.extend([
+            format!("create table shop.{table} (id int primary key, balance int not null)"),
+            format!("insert into shop.{table} select seq, 0 from mysql.seq_1_to_{ROWS}"),
+        ]);
     }
     for user in ["app", HOLDER] {
-        admin
-            .query_drop(format!("create user {user} identified by 'app'"))
-            .await?;
-        let grant = format!("grant select, insert, update, delete on shop.* to {user}");
-        admin.query_drop(grant).await?;
+        statements.extend([
+            format!("create user {user} identified by 'app'"),
+            format!("grant select, insert, update, delete on shop.* to {user}"),
+        ]);
     }
-    admin.disconnect().await?;
-    Ok(port)
+    let mut admin = Connection::open(url).await?;
+    for statement in statements {
+        admin.try_run(&statement).await?;
+    }
+    admin.close().await;
+    Ok(())
 }
 
 /// Runs sysbench once.

@@ -4,13 +4,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use gateway::backend::postgres::install::install;
-use gateway::config::Upstream;
 use hdrhistogram::Histogram;
 use lockd_harness::keeper::Kept;
+use lockd_testbed::fenced::{Connection, GatewayConfig};
 use lockd_testbed::pgbouncer;
 use tokio::process::Command;
-use tokio_postgres::NoTls;
 
 use super::advance::Site;
 use super::ticket::LOCK_PATTERN;
@@ -76,15 +74,10 @@ pub async fn start(place: &BedSetup<'_>, flush_delay: Option<Duration>) -> Resul
     let server = port_of(url)?;
     fill(url, server, flush_delay).await?;
     std::fs::write(place.directory.join(ONE_UPDATE), ONE_UPDATE_TEXT).map_err(words)?;
-    let settings = format!(
-        "[postgres]\nurl = \"postgres://fence_gateway:secret@127.0.0.1:{server}/postgres\"\n\n\
-         [[guard]]\ntable = \"{GUARDED_SCHEMA}.pgbench_accounts\"\nlock = \"{LOCK_PATTERN}\"\n"
-    );
-    let starter = place.gateway();
-    if let Upstream::Postgres(config) = starter.configure(&settings).map_err(words)?.upstream {
-        install(&config, Some(url)).await.map_err(words)?;
-    }
-    let (gateway, address) = starter.start().await.map_err(words)?;
+    let own = format!("postgres://fence_gateway:secret@127.0.0.1:{server}/postgres");
+    let table = format!("{GUARDED_SCHEMA}.pgbench_accounts");
+    let settings = GatewayConfig::new(&own).with_guard(&table, LOCK_PATTERN);
+    let (gateway, address) = place.start_gateway(&settings, url).await?;
     let users = ("users", b"\"app\" \"\"\n".to_vec());
     let mut pooler = pgbouncer::start(server, POOLER, &[users]).map_err(words)?;
     let pooled = (pooler.port(), pooler.process().map(|process| process.pid()));
@@ -117,7 +110,6 @@ pub async fn start(place: &BedSetup<'_>, flush_delay: Option<Duration>) -> Resul
 pub fn site(port: u16) -> Site {
     Site {
         url: format!("postgres://app@127.0.0.1:{port}/postgres"),
-        present: |ticket| format!("set local fence.ticket = '{ticket}'"),
         write: |row| {
             let table = format!("{GUARDED_SCHEMA}.pgbench_accounts");
             format!("update {table} set abalance = abalance + 1 where aid = {row}")
@@ -127,11 +119,9 @@ pub fn site(port: u16) -> Site {
 
 /// Creates two copies of pgbench's tables, and their users.
 async fn fill(url: &str, port: u16, flush_delay: Option<Duration>) -> Result<(), String> {
-    let words = |error: tokio_postgres::Error| error.to_string();
-    let (client, connection) = tokio_postgres::connect(url, NoTls).await.map_err(words)?;
-    let connection = tokio::spawn(connection);
+    let mut admin = Connection::open(url).await?;
     let first = format!("create role app login; create schema {GUARDED_SCHEMA}");
-    client.batch_execute(&first).await.map_err(words)?;
+    admin.try_run(&first).await?;
     for schema in ["public", GUARDED_SCHEMA] {
         let mut pgbench = pgbench(port, "postgres");
         pgbench
@@ -142,7 +132,7 @@ async fn fill(url: &str, port: u16, flush_delay: Option<Duration>) -> Result<(),
             "grant usage on schema {schema} to app;
              grant select, insert, update, delete on all tables in schema {schema} to app"
         );
-        client.batch_execute(&rights).await.map_err(words)?;
+        admin.try_run(&rights).await?;
     }
     if let Some(delay) = flush_delay {
         let delay = format!("alter system set commit_delay = {}", delay.as_micros());
@@ -152,12 +142,9 @@ async fn fill(url: &str, port: u16, flush_delay: Option<Duration>) -> Result<(),
             "alter system set commit_siblings = 0",
             "select pg_reload_conf()",
         ] {
-            client.batch_execute(setting).await.map_err(words)?;
+            admin.try_run(setting).await?;
         }
     }
-    drop(client);
-    // We closed the connection, so its result does not matter.
-    let _ = connection.await;
     Ok(())
 }
 

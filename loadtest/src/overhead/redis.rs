@@ -4,14 +4,13 @@
 
 use std::time::Duration;
 
-use gateway::backend::redis::install::install;
-use gateway::config::Upstream;
 use lockd_harness::keeper::Kept;
+use lockd_testbed::fenced::{Connection, GatewayConfig};
 use tokio::process::Command;
 
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, output};
-use super::{BedSetup, Database, words};
+use super::{BedSetup, Database};
 
 /// The redis-benchmark workloads: each is a command and a pipeline depth.
 const LOADS: &[Load] = &[
@@ -41,14 +40,13 @@ const LOADS: &[Load] = &[
 /// multiplying by the pipeline depth. The tool takes a request count, not a duration.
 const REQUESTS_PER_S: u64 = 20_000;
 
-/// Creates an administrator, because installing the fence removes the default user's rights.
-async fn administrator(url: &str) -> ::redis::RedisResult<()> {
-    let mut server = ::redis::Client::open(url)?
-        .get_multiplexed_async_connection()
-        .await?;
-    let user = ["SETUSER", "root", "on", ">root", "~*", "&*", "+@all"];
-    ::redis::cmd("ACL").arg(&user).exec_async(&mut server).await
-}
+/// The gateway's section, except for the server's port.
+const SETTINGS: &str = "[redis]
+    host = '127.0.0.1'
+    user = 'lockd-gateway'
+    password = 'secret'
+    free = ['key:*']
+    app = [{ name = 'app', password = 'app' }]";
 
 /// Starts a server and a gateway.
 ///
@@ -58,20 +56,15 @@ pub async fn start(place: &BedSetup<'_>) -> Result<Bed, String> {
     let keeper = place.keep(Kept::Redis).await?;
     let url = keeper.url();
     let port = url.rsplit(':').next().and_then(|port| port.parse().ok());
-    let server = port.ok_or(format!("{url} has no port"))?;
-    let settings = format!(
-        "[redis]\nhost = \"127.0.0.1\"\nport = {server}\nuser = \"lockd-gateway\"\n\
-         password = \"secret\"\nfree = [\"key:*\"]\n\n\
-         [[redis.app]]\nname = \"app\"\npassword = \"app\"\n\n\
-         [[guard]]\nkeys = \"stock:*\"\nlock = \"{LOCK_PATTERN}\"\n"
-    );
-    let starter = place.gateway();
-    if let Upstream::Redis(config) = starter.configure(&settings).map_err(words)?.upstream {
-        administrator(url).await.map_err(words)?;
-        let installed = install(&config, Some("redis://root:root@localhost")).await;
-        installed.map_err(words)?;
-    }
-    let (gateway, address) = starter.start().await.map_err(words)?;
+    let server: u16 = port.ok_or(format!("{url} has no port"))?;
+    let rule = format!("[[guard]]\nkeys = 'stock:*'\nlock = '{LOCK_PATTERN}'");
+    let settings = GatewayConfig::parse(SETTINGS).with(&rule);
+    let settings = settings.set("redis.port", i64::from(server));
+    // Installing the fence removes the default user's rights.
+    let administrator = "ACL SETUSER root on >root ~* &* +@all";
+    Connection::open(url).await?.try_run(administrator).await?;
+    let admin_url = "redis://root:root@localhost";
+    let (gateway, address) = place.start_gateway(&settings, admin_url).await?;
     let way = |name, port, relay| Way {
         name,
         port,

@@ -118,3 +118,11 @@ pub(crate) fn assert_gone(pids: &[u32]) {
         std::thread::sleep(Duration::from_millis(10));
     }
 }
+
+/// Returns the first column of a statement's rows.
+pub(crate) async fn query(url: &str, statement: &str) -> Vec<String> {
+    let mut connection = lockd_testbed::fenced::Connection::open(url).await.unwrap();
+    let rows = connection.run(statement).await;
+    connection.close().await;
+    rows
+}

@@ -6,7 +6,9 @@ use std::process::{Command, Output, Stdio};
 use lockd_testbed::{mariadb, postgres, redis};
 use serde_json::Value;
 
-use crate::common::{assert_gone, assert_has_version, descendants, measure, printed, program, run};
+use crate::common::{
+    assert_gone, assert_has_version, descendants, measure, printed, program, query, run,
+};
 
 const PEERS: [&str; 15] = [
     "lockd",
@@ -341,25 +343,11 @@ fn missing_server_is_reported_with_its_package() {
 
 /// Returns the names of a PostgreSQL database's schemas.
 async fn schemas(url: &str) -> Vec<String> {
-    let (client, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls)
-        .await
-        .unwrap();
-    let connection = tokio::spawn(connection);
-    let rows = client
-        .query("select nspname from pg_namespace order by 1", &[])
-        .await
-        .unwrap();
-    drop(client);
-    connection.await.unwrap().unwrap();
-    rows.iter().map(|row| row.get(0)).collect()
+    query(url, "select nspname from pg_namespace order by 1").await
 }
 
 async fn databases(url: &str) -> Vec<String> {
-    use mysql_async::prelude::Queryable;
-    let mut connection = mysql_async::Conn::from_url(url).await.unwrap();
-    let names = connection.query("show databases").await.unwrap();
-    connection.disconnect().await.unwrap();
-    names
+    query(url, "show databases").await
 }
 
 #[test]

@@ -13,6 +13,7 @@ use gateway::config::Config;
 use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
+use lockd_testbed::fenced::GatewayConfig;
 use lockd_testbed::process::Process;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -191,13 +192,9 @@ async fn acquire(config: PathBuf, lock: &str) -> LockGuard {
 /// Starts a gateway with an embedded store, and makes it refuse a stale write. Also returns the
 /// holder whose ticket it has admitted.
 async fn gateway_that_refused(cell: &DevCell, dir: &Path) -> (JoinHandle<()>, LockGuard) {
-    let file = dir.join("gateway.toml");
-    let text = format!(
-        "listen = \"127.0.0.1:0\"\nmetrics = \"unix:metrics\"\n\
-         [store]\ndata = \"store\"\n[cell]\nclient_config = {:?}\n",
-        cell.gateway_config()
-    );
-    std::fs::write(&file, text).unwrap();
+    let settings = "listen = '127.0.0.1:0'\nmetrics = 'unix:metrics'\nstore.data = 'store'";
+    let settings = GatewayConfig::parse(settings).with_cell(&cell.gateway_config());
+    let file = settings.write(dir);
     let config = Config::load(&file).unwrap();
     let (address, serving) = process::bind(&config).await.unwrap();
     let (address, serving) = (address.to_string(), tokio::spawn(serving));

@@ -8,7 +8,7 @@ use lockd_testbed::postgres;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::{assert_gone, descendants, printed, program, run};
+use crate::common::{assert_gone, descendants, printed, program, query, run};
 
 fn assert_refused_late_write(json: &Value) {
     assert_eq!(json["passed"], true, "{json:#}");
@@ -36,15 +36,8 @@ fn on_postgresql_the_late_write_is_refused() {
 
 /// Returns a server's databases and roles. `url` is a superuser's.
 async fn inventory(url: &str) -> Vec<String> {
-    let (client, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls)
-        .await
-        .unwrap();
-    let connection = tokio::spawn(connection);
-    let query = "select datname from pg_database union select rolname from pg_roles order by 1";
-    let rows = client.query(query, &[]).await.unwrap();
-    drop(client);
-    connection.await.unwrap().unwrap();
-    rows.iter().map(|row| row.get(0)).collect()
+    let names = "select datname from pg_database union select rolname from pg_roles order by 1";
+    query(url, names).await
 }
 
 #[test]

@@ -4,15 +4,14 @@ use std::io::{BufRead as _, BufReader, Lines};
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, Stdio};
 
-use lockd_harness::upstream::{Upstream, UpstreamChoice, database};
+use lockd_harness::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_testbed::cell::OwnCell;
-use mysql_async::prelude::Queryable as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{measure, printed, program, run};
+use crate::common::{measure, printed, program, query, run};
 
 /// A running cell, and a directory for the results.
 struct Site {
@@ -164,17 +163,6 @@ async fn write_through(choice: UpstreamChoice) {
     assert!(announcement.contains(&table), "{announcement}");
     assert_eq!(run.interrupt(), "");
     assert_eq!(query(&admin, tables).await, [""; 0]);
-}
-
-/// Returns the first column of a statement's rows.
-async fn query(url: &str, statement: &str) -> Vec<String> {
-    if url.starts_with("mysql") {
-        let mut connection = mysql_async::Conn::from_url(url).await.unwrap();
-        return connection.query(statement).await.unwrap();
-    }
-    let client = database::connect(url, None).await.unwrap();
-    let rows = client.query(statement, &[]).await.unwrap();
-    rows.iter().map(|row| row.get(0)).collect()
 }
 
 /// Two clients that hold each lock for 50 ms complete at most 40 cycles a second on any machine.

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use loadtest::driver::Driver as _;
 use loadtest::driver::postgres::{PostgresDriver, Scheme};
-use lockd_harness::target::{self, Target, TicketScope, Writer};
-use lockd_harness::upstream::database;
+use lockd_harness::target::{Target, TicketScope, Writer};
 use lockd_testbed::{Server, mariadb, postgres};
-use mysql_async::prelude::Queryable as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+
+use crate::common::query;
 
 const TABLE: &str = "create table orders (id bigint primary key, state text, writes bigint); \
                      insert into orders values (1, 'new', 0)";
@@ -99,8 +99,7 @@ async fn assert_autocommit_trips(recorder: &Recorder, target: &Target, fenced: &
 async fn only_a_fenced_statement_gets_a_transaction_in_postgres() {
     let server = postgres::start(&Default::default()).unwrap();
     let url = server.url("postgres", "postgres");
-    let admin = database::connect(&url, None).await.unwrap();
-    database::run(&admin, TABLE).await.unwrap();
+    query(&url, TABLE).await;
     let recorder = Recorder::start(&server, &url).await;
     let target = Target::Row {
         connection: recorder.url.clone(),
@@ -115,9 +114,7 @@ async fn only_a_fenced_statement_gets_a_transaction_in_postgres() {
 async fn a_fenced_statement_needs_no_transaction_in_mariadb() {
     let server = mariadb::start(&[], &[]).unwrap();
     let url = server.url("root", "mysql");
-    let mut admin = target::mariadb::connect(&url, None).await.unwrap();
-    admin.query_drop(TABLE).await.unwrap();
-    admin.disconnect().await.unwrap();
+    query(&url, TABLE).await;
     let recorder = Recorder::start(&server, &url).await;
     let target = Target::MariadbRow {
         url: recorder.url.clone(),

@@ -1,7 +1,8 @@
 //! Writes and reads one row in MariaDB or MySQL.
 
+use lockd_testbed::fenced::connect_mysql;
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Conn, Opts, OptsBuilder, Statement};
+use mysql_async::{Conn, Statement};
 
 use super::{TargetError, broken};
 
@@ -13,19 +14,6 @@ pub struct Row {
     id: i64,
 }
 
-/// Logs in at the URL's own address, with a start-up ticket if one is given. By default, the driver
-/// would switch to the server's Unix socket and bypass the gateway.
-///
-/// # Errors
-/// The driver's error.
-pub async fn connect(url: &str, ticket: Option<&str>) -> Result<Conn, mysql_async::Error> {
-    let mut options = OptsBuilder::from_opts(Opts::from_url(url)?);
-    if let Some(ticket) = ticket {
-        options = options.connect_attribute("fence_ticket", ticket);
-    }
-    Conn::new(options.prefer_socket(false)).await
-}
-
 impl Row {
     pub(super) async fn connect(
         url: &str,
@@ -33,7 +21,7 @@ impl Row {
         table: &str,
         id: i64,
     ) -> Result<Row, TargetError> {
-        let mut connection = connect(url, ticket).await.map_err(error)?;
+        let mut connection = connect_mysql(url, ticket).await.map_err(error)?;
         // Also increment a counter: the server would neither log nor sync an update that leaves the
         // row unchanged.
         let update = format!("UPDATE {table} SET state = ?, writes = writes + 1 WHERE id = ?");

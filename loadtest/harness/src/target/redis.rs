@@ -1,7 +1,8 @@
 //! Writes and reads one key in Redis.
 
+use lockd_testbed::fenced::connect_redis;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Client, Pipeline, RedisError};
+use redis::{Pipeline, RedisError};
 
 use super::{TargetError, broken};
 
@@ -12,20 +13,10 @@ pub struct Key {
     closed: bool,
 }
 
-/// Connects without the driver's timeouts, which are shorter than an admission may take.
-pub(crate) async fn connect(url: &str) -> Result<MultiplexedConnection, RedisError> {
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        .set_response_timeout(None);
-    let client = Client::open(url)?;
-    let connecting = client.get_multiplexed_async_connection_with_config(&config);
-    Box::pin(connecting).await
-}
-
 impl Key {
     pub(super) async fn connect(url: &str, key: &str) -> Result<Key, TargetError> {
         Ok(Key {
-            connection: connect(url).await.map_err(|failed| error(&failed))?,
+            connection: connect_redis(url).await.map_err(|failed| error(&failed))?,
             key: key.to_owned(),
             closed: false,
         })

@@ -1,6 +1,7 @@
 //! The demo's own database on a PostgreSQL server: created before the demo and removed after it,
 //! along with the roles that the demo created.
 
+use lockd_testbed::fenced::GatewayConfig;
 use rand::random;
 use tokio_postgres::config::Host;
 use tokio_postgres::{Client, NoTls};
@@ -114,11 +115,10 @@ impl Database {
     /// Returns this database's section of the gateway's configuration. Like the direct
     /// connections, the gateway's have no TLS.
     #[must_use]
-    pub fn gateway_section(&self) -> String {
-        format!(
-            "[postgres]\nurl = \"postgres://{GATEWAY}:{}@{}/{DATABASE}\"\ntls = \"disable\"\n",
-            self.gateway_password, self.address
-        )
+    pub fn gateway_settings(&self) -> GatewayConfig {
+        let (password, address) = (&self.gateway_password, &self.address);
+        let url = format!("postgres://{GATEWAY}:{password}@{address}/{DATABASE}");
+        GatewayConfig::parse("postgres.tls = 'disable'").with_url(&url)
     }
 
     /// Returns the application's connection string through the gateway.

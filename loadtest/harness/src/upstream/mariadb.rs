@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use lockd_testbed::fenced::GatewayConfig;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Opts};
 
@@ -73,11 +74,10 @@ impl Database {
 
     /// Returns this database's section of the gateway's configuration.
     #[must_use]
-    pub(super) fn gateway_section(&self) -> String {
-        format!(
-            "[mysql]\nurl = \"mysql://{GATEWAY}:{}@{}/{DATABASE}?require_ssl=false\"\n",
-            self.gateway_password, self.address
-        )
+    pub(super) fn gateway_settings(&self) -> GatewayConfig {
+        let (password, address) = (&self.gateway_password, &self.address);
+        let url = format!("mysql://{GATEWAY}:{password}@{address}/{DATABASE}?require_ssl=false");
+        GatewayConfig::default().set("mysql.url", url)
     }
 
     /// Returns the administrator's URL, without a database.

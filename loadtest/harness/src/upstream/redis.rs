@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use lockd_testbed::fenced::{Connection, GatewayConfig};
+
 use super::database::password;
 use crate::target::{ROW, Target};
 
@@ -50,8 +52,7 @@ impl Database {
             application_password: password(),
             gateway_password: password(),
         };
-        let connected = crate::target::redis::connect(url).await;
-        let mut server = connected.map_err(|error| error.to_string())?;
+        let mut server = Connection::open(url).await?;
         let mut users = vec![(ADMINISTRATOR, &database.admin_password)];
         if fence == Fence::Data {
             // The installation of the data fence creates no users.
@@ -59,39 +60,29 @@ impl Database {
             users.push((GATEWAY, &database.gateway_password));
         }
         for (name, password) in users {
-            let user = [
-                "SETUSER",
-                name,
-                "on",
-                &format!(">{password}"),
-                "~*",
-                "&*",
-                "+@all",
-            ];
-            let created = redis::cmd("ACL").arg(&user).exec_async(&mut server).await;
-            created.map_err(|error| error.to_string())?;
+            let create = format!("ACL SETUSER {name} on >{password} ~* &* +@all");
+            server.try_run(&create).await?;
         }
         Ok(database)
     }
 
     /// Returns the settings of a gateway in front of this server.
     #[must_use]
-    pub(super) fn gateway_settings(&self, lock: &str) -> String {
+    pub(super) fn gateway_settings(&self, lock: &str) -> GatewayConfig {
+        let password = &self.application_password;
         let fence = match self.fence {
-            Fence::AccessList => format!(
-                "\n[[redis.app]]\nname = \"{APPLICATION}\"\npassword = \"{}\"",
-                self.application_password
-            ),
-            Fence::Data => "fence = \"data\"".to_owned(),
+            Fence::AccessList => {
+                format!("app = [{{ name = '{APPLICATION}', password = '{password}' }}]")
+            }
+            Fence::Data => "fence = 'data'".to_owned(),
         };
-        format!(
-            "[redis]\nhost = \"{}\"\nport = {}\nuser = \"{GATEWAY}\"\npassword = \"{}\"\n\
-             free = [\"{PLAIN}:*\"]\n{fence}\n\n\
-             [[guard]]\nkeys = \"{GUARDED}:*\"\nlock = \"{lock}\"\n",
-            self.address.ip(),
-            self.address.port(),
-            self.gateway_password,
-        )
+        GatewayConfig::parse(&format!("[[guard]]\nkeys = '{GUARDED}:*'\nlock = '{lock}'"))
+            .set("redis.host", self.address.ip().to_string())
+            .set("redis.port", i64::from(self.address.port()))
+            .set("redis.user", GATEWAY)
+            .set("redis.password", self.gateway_password.as_str())
+            .set("redis.free", vec![format!("{PLAIN}:*")])
+            .with_server(&fence)
     }
 
     #[must_use]

@@ -18,7 +18,7 @@ use super::resolver::NAME;
 use super::stage::{Gateway, Stage};
 use crate::chaos::failover::database::{Database, Scope, lock};
 use crate::chaos::reason;
-use crate::connection::Connection;
+use crate::connection::{self, Connection};
 
 /// TTL of the holders' session, which is not meant to expire.
 const TTL: Duration = Duration::from_secs(60);
@@ -233,7 +233,7 @@ impl Worker {
             none => none.insert(connect(&self.url, at_startup.as_deref()).await?),
         };
         for command in commands {
-            connection.run(&command).await?;
+            connection.try_run(&command).await?;
         }
         self.presented = guard.map(|guard| guard.token().0);
         Ok(())
@@ -272,14 +272,14 @@ impl Worker {
 /// also runs the name server.
 async fn connect(url: &str, ticket: Option<&str>) -> Result<Connection, String> {
     if !url.contains(NAME) {
-        return Connection::open_under(url, ticket).await;
+        return connection::open_under(url, ticket).await;
     }
     let address = lookup_host((NAME, 0)).await.map_err(reason)?.next();
     let address = address
         .ok_or("the database's host name has no address")?
         .ip()
         .to_string();
-    Connection::open_under(&url.replace(NAME, &address), ticket).await
+    connection::open_under(&url.replace(NAME, &address), ticket).await
 }
 
 /// Checks what the manual promises to the part of an application that does not use the gateway: it
@@ -295,8 +295,8 @@ pub(super) async fn check_direct_access(stage: &Stage) -> Result<(), String> {
             "FN002",
         ),
     };
-    direct.run(read).await?;
-    let written = direct.run(write).await;
+    direct.try_run(read).await?;
+    let written = direct.try_run(write).await;
     direct.close().await;
     match written {
         Err(error) if error.contains(refusal) => Ok(()),

@@ -72,7 +72,7 @@ impl Restore {
         if let Err(error) = finish(self.client).await {
             return Ok(Some(format!("the restore failed: {error}")));
         }
-        let rows = stage.admin.run("select count(*) from tenant_b.orders");
+        let rows = stage.admin.try_run("select count(*) from tenant_b.orders");
         let rows = rows.await?.concat();
         let lost = format!("the restored tenant has {rows} of {TENANT_ROWS} rows");
         Ok((rows != TENANT_ROWS.to_string()).then_some(lost))

@@ -17,7 +17,7 @@ use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Order;
 use crate::chaos::name_server::Answer;
 use crate::chaos::reason;
-use crate::connection::Connection;
+use crate::connection;
 
 /// Interval between polls of the clients' progress.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -145,7 +145,7 @@ impl Injector<'_> {
         let url = database.application(self.stage.keeper.ports.primary);
         let mut leaked = Vec::new();
         for _ in 0..CONNECTIONS_WHEN_FULL {
-            leaked.push(Connection::open(&url).await?);
+            leaked.push(connection::open(&url).await?);
         }
         let limit = |connections: usize| match database {
             Database::Postgres | Database::Patroni => {
@@ -154,12 +154,15 @@ impl Injector<'_> {
             Database::Mariadb => format!("set global max_connections = {connections}"),
             Database::Redis | Database::RedisData => format!("config set maxclients {connections}"),
         };
-        self.stage.admin.run(&limit(CONNECTIONS_WHEN_FULL)).await?;
-        if Connection::open(&url).await.is_ok() {
+        self.stage
+            .admin
+            .try_run(&limit(CONNECTIONS_WHEN_FULL))
+            .await?;
+        if connection::open(&url).await.is_ok() {
             return Err("the database accepts connections beyond its lowered limit".to_owned());
         }
         self.endure(fault).await?;
-        self.stage.admin.run(&limit(200)).await?;
+        self.stage.admin.try_run(&limit(200)).await?;
         for connection in leaked {
             connection.close().await;
         }
@@ -172,14 +175,14 @@ impl Injector<'_> {
         match database {
             Database::Postgres | Database::Patroni => {
                 let change = format!("alter role fence_gateway password '{password}'");
-                admin.run(&change).await?;
+                admin.try_run(&change).await?;
             }
             Database::Mariadb => {
                 let hosts = "select host from mysql.user where user = 'fence_gateway'";
-                for host in admin.run(hosts).await? {
+                for host in admin.try_run(hosts).await? {
                     let user = format!("fence_gateway@'{host}'");
                     let change = format!("alter user {user} identified by '{password}'");
-                    admin.run(&change).await?;
+                    admin.try_run(&change).await?;
                 }
             }
             Database::Redis | Database::RedisData => {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use lockd_harness::upstream::Starter;
 use lockd_testbed::cell::OwnCell;
+use lockd_testbed::fenced::GatewayConfig;
 use lockd_testbed::forwarder::{Forwarder, Line};
 use lockd_testbed::free_ports;
 use lockd_testbed::process::Process;
@@ -24,16 +25,13 @@ use crate::chaos::failover::keeper::Keeper;
 use crate::chaos::handovers::FenceArgs;
 use crate::chaos::name_server::Answer;
 use crate::chaos::reason;
-use crate::connection::Connection;
+use crate::connection::{self, Connection};
 
 /// The addresses that the servers' name can have.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
 
 /// The gateway's `password_file`, in the stage's directory.
 const PASSWORD_FILE: &str = "password";
-
-/// The guard rule for the tenants' tables.
-const TENANTS_RULE: &str = "[[guard]]\ntable = \"tenant_*.orders\"\nlock = \"tenants/%\"\n";
 
 /// The number of rows of each tenant. A dump of them is larger than a pipe's buffer, so a backup
 /// whose output nobody reads keeps its transaction open.
@@ -88,7 +86,7 @@ impl Stage {
         let mut stage = Stage {
             database,
             has_rules: !fence.no_rules,
-            admin: Connection::open(&admin_url).await?,
+            admin: connection::open(&admin_url).await?,
             resolver,
             line: Arc::default(),
             addresses: ADDRESSES,
@@ -116,16 +114,16 @@ impl Stage {
         // Keep a busy machine from causing a failover.
         let patience = format!("sentinel set {MASTER} down-after-milliseconds 600000");
         for port in &self.keeper.ports.sentinels {
-            let mut sentinel = Connection::open(&format!("redis://127.0.0.1:{port}")).await?;
-            sentinel.run(&patience).await?;
+            let mut sentinel = connection::open(&format!("redis://127.0.0.1:{port}")).await?;
+            sentinel.try_run(&patience).await?;
         }
         if self.database == Database::Postgres {
             // The test server trusts every user, and so would not notice a wrong password.
-            let file = self.admin.run("show hba_file").await?.concat();
+            let file = self.admin.try_run("show hba_file").await?.concat();
             let rules = std::fs::read_to_string(&file).map_err(reason)?;
             let rule = "host all fence_gateway 127.0.0.0/8 scram-sha-256";
             std::fs::write(&file, format!("{rule}\n{rules}")).map_err(reason)?;
-            self.admin.run("select pg_reload_conf()").await?;
+            self.admin.try_run("select pg_reload_conf()").await?;
         }
         if self.database.is_redis() {
             return Ok(());
@@ -146,7 +144,7 @@ impl Stage {
             format!("grant select, insert on imports to app, {JOB_USER}"),
             format!("grant select, insert on log to {JOB_USER}"),
         ] {
-            self.admin.run(&statement).await?;
+            self.admin.try_run(&statement).await?;
         }
         Ok(())
     }
@@ -160,7 +158,7 @@ impl Stage {
                 format!("create table {tenant}.orders (id int primary key, note text)"),
                 format!("insert into {tenant}.orders values {}", rows.join(",")),
             ] {
-                self.admin.run(&statement).await?;
+                self.admin.try_run(&statement).await?;
             }
         }
         Ok(())
@@ -169,7 +167,7 @@ impl Stage {
     pub(super) async fn start_gateway(&self, plan: &Plan) -> Result<Gateway, String> {
         let metrics_port = free_ports(1).map_err(reason)?[0];
         let settings = self.settings(plan.topology, !plan.stalls.is_empty());
-        let settings = format!("metrics = \"{metrics_port}\"\n{settings}");
+        let settings = settings.set("metrics", metrics_port.to_string());
         self.starter.configure(&settings).map_err(reason)?;
         let (process, address) = self.starter.start().await.map_err(reason)?;
         Ok(Gateway {
@@ -179,7 +177,7 @@ impl Stage {
         })
     }
 
-    fn settings(&self, topology: Topology, has_jobs: bool) -> String {
+    fn settings(&self, topology: Topology, has_jobs: bool) -> GatewayConfig {
         let ports = &self.keeper.ports;
         let named = |port: &u16| format!("{NAME}:{port}");
         let servers = match topology {
@@ -194,23 +192,26 @@ impl Stage {
             }
         };
         let failover = match topology {
-            Topology::Balancer => "failover = true\n",
+            Topology::Balancer => "failover = true",
             // The binary log would turn it on.
-            Topology::OneHost if self.database == Database::Mariadb => "failover = false\n",
+            Topology::OneHost if self.database == Database::Mariadb => "failover = false",
             _ => "",
         };
-        // The servers have no TLS, and their name makes them count as remote.
-        let mut access = format!("{servers}\ntls = \"disable\"\npassword_file = {PASSWORD_FILE:?}");
-        if has_jobs && self.has_rules {
-            access += &format!("\nfenced_users = [{JOB_USER:?}]");
-        }
         let guarded = self.has_rules.then_some("log");
-        let section = self.database.gateway_section(&access, guarded);
-        let tenants = match self.database.is_redis() || !self.has_rules {
-            true => "",
-            false => TENANTS_RULE,
-        };
-        format!("{failover}{section}{tenants}")
+        let mut settings = (self.database.settings_without_access(guarded))
+            .with(failover)
+            .with_server(&servers)
+            // The servers have no TLS, and their name makes them count as remote.
+            .with_server(&format!(
+                "tls = 'disable'\npassword_file = {PASSWORD_FILE:?}"
+            ));
+        if has_jobs && self.has_rules {
+            settings = settings.with_server(&format!("fenced_users = [{JOB_USER:?}]"));
+        }
+        match self.database.is_redis() || !self.has_rules {
+            true => settings,
+            false => settings.with_guard("tenant_*.orders", "tenants/%"),
+        }
     }
 
     /// Replaces the gateway's password file at once, as Kubernetes does with a secret.

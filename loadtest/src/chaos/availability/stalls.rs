@@ -27,7 +27,7 @@ use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Order;
 use crate::chaos::name_server::Answer;
 use crate::chaos::reason;
-use crate::connection::Connection;
+use crate::connection;
 use verdict::{Comparison, Work};
 use work::{Route, Site};
 
@@ -143,7 +143,7 @@ async fn set(stage: &mut Stage, stall: Stall, is_on: bool) -> Result<(), String>
         Stall::BackupLock | Stall::TableLocked | Stall::StandbyLost => {
             let [begin, end] = statements(stage.database, stall);
             for statement in if is_on { begin } else { end }.split("; ") {
-                stage.admin.run(statement).await?;
+                stage.admin.try_run(statement).await?;
             }
         }
     }
@@ -159,15 +159,15 @@ async fn wait_until_commits_block(stage: &mut Stage) -> Result<(), String> {
     let commit = "select pg_logical_emit_message(true, 'loadtest', 'probe')";
     let waiters = "select pid from pg_stat_activity where wait_event = 'SyncRep'";
     let url = stage.database.administrator(stage.keeper.ports.primary);
-    let mut probe = Connection::open(&url).await?;
+    let mut probe = connection::open(&url).await?;
     let committing = async {
         loop {
-            probe.run(commit).await?;
+            probe.try_run(commit).await?;
             sleep(PROBE_EVERY).await;
         }
     };
     let watching = async {
-        while stage.admin.run(waiters).await?.is_empty() {
+        while stage.admin.try_run(waiters).await?.is_empty() {
             sleep(PROBE_EVERY).await;
         }
         Ok(())

@@ -5,11 +5,12 @@
 //! positions are in commit order. In Redis a lane is a list.
 
 use lockd_harness::upstream::Starter;
+use lockd_testbed::fenced::{self, GatewayConfig};
 use lockd_testbed::redis::sentinel::MASTER;
 use serde::{Deserialize, Serialize};
 
 use super::text;
-use crate::connection::Connection;
+use crate::connection::{self, Connection};
 
 /// The number of lanes in the test's guarded log. A lane is the sequence of writes under one lock.
 pub(super) const LANES: usize = 6;
@@ -82,8 +83,16 @@ pub(in crate::chaos) fn insert_aside(row: u32) -> String {
 }
 
 impl Database {
+    fn kind(self) -> fenced::Database {
+        match self {
+            Database::Postgres | Database::Patroni => fenced::Database::Postgres,
+            Database::Mariadb => fenced::Database::Mysql,
+            Database::Redis | Database::RedisData => fenced::Database::Redis,
+        }
+    }
+
     pub(in crate::chaos) fn is_redis(self) -> bool {
-        matches!(self, Database::Redis | Database::RedisData)
+        self.kind() == fenced::Database::Redis
     }
 
     /// Returns the URL with which applications log in.
@@ -92,25 +101,27 @@ impl Database {
     }
 
     pub(in crate::chaos) fn administrator(self, port: u16) -> String {
-        let login = match self {
-            Database::Postgres | Database::Patroni => "postgres",
-            Database::Mariadb => "root",
-            Database::Redis | Database::RedisData => "root:root",
-        };
-        self.url(login, port)
+        match self.is_redis() {
+            true => self.url("root:root", port),
+            false => self.url(self.kind().superuser(), port),
+        }
     }
 
     pub(in crate::chaos) fn url(self, login: &str, port: u16) -> String {
-        let (scheme, database) = match self {
-            Database::Postgres | Database::Patroni => ("postgres", "postgres"),
-            Database::Mariadb => ("mysql", "shop"),
-            Database::Redis | Database::RedisData => ("redis", ""),
-        };
-        format!("{scheme}://{login}@127.0.0.1:{port}/{database}")
+        let (scheme, name) = (self.kind().scheme(), self.name());
+        format!("{scheme}://{login}@127.0.0.1:{port}/{name}")
+    }
+
+    /// Returns the name of the database on an SQL server.
+    fn name(self) -> &'static str {
+        match self.is_redis() {
+            true => "",
+            false => self.kind().choose("postgres", "shop"),
+        }
     }
 
     /// Builds the gateways' configuration.
-    pub(super) fn gateway_settings(self, ports: &Ports, guarded: Option<&str>) -> String {
+    pub(super) fn gateway_settings(self, ports: &Ports, guarded: Option<&str>) -> GatewayConfig {
         let address = |port: &u16| format!("127.0.0.1:{port}");
         let servers = match self.is_redis() {
             true => {
@@ -122,32 +133,32 @@ impl Database {
                 format!("host = {:?}", hosts.join(","))
             }
         };
-        self.gateway_section(&format!("{servers}\npassword = \"secret\""), guarded)
+        let settings = self.settings_without_access(guarded);
+        settings
+            .with_server(&servers)
+            .with_server("password = 'secret'")
     }
 
-    /// Builds the server's section and the rule for the table or keys `guarded`. `access` has the
-    /// lines that name the servers and the gateway's password.
-    pub(in crate::chaos) fn gateway_section(self, access: &str, guarded: Option<&str>) -> String {
-        let access = format!("{access}\nuser = \"fence_gateway\"");
-        let rule = |table| format!("[[guard]]\ntable = {table:?}\nlock = \"lanes/{{lane}}\"\n");
-        let table = guarded.map(rule).unwrap_or_default();
-        match self {
-            Database::Postgres | Database::Patroni => {
-                format!("[postgres]\n{access}\ndatabase = \"postgres\"\n{table}")
-            }
-            Database::Mariadb => format!("[mysql]\n{access}\ndatabase = \"shop\"\n{table}"),
-            Database::Redis | Database::RedisData => {
-                let guarded = guarded.expect("Redis is refused without rules");
-                let fence = match self {
-                    Database::RedisData => "fence = \"data\"",
-                    _ => "[[redis.app]]\nname = \"app\"\npassword = \"app\"",
-                };
-                format!(
-                    "[redis]\n{access}\nfree = [\"*\"]\n{fence}\n\
-                     [[guard]]\nkeys = \"{guarded}:{{id}}\"\nlock = \"lanes/{{id}}\"\n"
-                )
-            }
+    /// Builds a configuration with the rule for the table or keys `guarded`. It lacks the servers'
+    /// addresses and the gateway's password.
+    pub(in crate::chaos) fn settings_without_access(self, guarded: Option<&str>) -> GatewayConfig {
+        let section = self.kind().scheme();
+        let settings = GatewayConfig::parse(&format!("{section}.user = 'fence_gateway'"));
+        if !self.is_redis() {
+            let settings = settings.with_server(&format!("database = '{}'", self.name()));
+            let rule = |settings: GatewayConfig, table| settings.with_guard(table, "lanes/{lane}");
+            return guarded.into_iter().fold(settings, rule);
         }
+        let guarded = guarded.expect("Redis is refused without rules");
+        let rule = format!("[[guard]]\nkeys = '{guarded}:{{id}}'\nlock = 'lanes/{{id}}'");
+        let fence = match self {
+            Database::RedisData => "fence = 'data'",
+            _ => "app = [{ name = 'app', password = 'app' }]",
+        };
+        settings
+            .with_server("free = ['*']")
+            .with_server(fence)
+            .with(&rule)
     }
 
     /// Creates the guarded log that holders append to, and the users that `gateway install` does
@@ -156,15 +167,15 @@ impl Database {
         let url = self.administrator(ports.primary);
         match self {
             Database::Postgres | Database::Patroni => {
-                let mut admin = Connection::open(&url).await?;
-                admin.run("create role app login").await?;
+                let mut admin = connection::open(&url).await?;
+                admin.try_run("create role app login").await?;
                 create_log(&mut admin).await
             }
             Database::Mariadb => {
-                let mut admin = Connection::open(url.trim_end_matches("shop")).await?;
+                let mut admin = connection::open(url.trim_end_matches("shop")).await?;
                 let user = "create user app identified by 'app'";
                 for statement in ["create database shop", "use shop", user] {
-                    admin.run(statement).await?;
+                    admin.try_run(statement).await?;
                 }
                 create_log(&mut admin).await
             }
@@ -196,8 +207,8 @@ impl Database {
         command: &str,
     ) -> Result<(), String> {
         for port in [ports.primary, ports.replica] {
-            let mut admin = Connection::open(&self.administrator(port)).await?;
-            admin.run(command).await?;
+            let mut admin = connection::open(&self.administrator(port)).await?;
+            admin.try_run(command).await?;
         }
         Ok(())
     }
@@ -227,13 +238,7 @@ impl Database {
     /// Builds the command that presents a ticket: for the connection in Redis, and for the open
     /// transaction in SQL.
     pub(in crate::chaos) fn present(self, ticket: &str) -> String {
-        match self {
-            Database::Redis | Database::RedisData => format!("fence ticket {ticket}"),
-            Database::Mariadb => format!("set @fence_transaction_ticket = '{ticket}'"),
-            Database::Postgres | Database::Patroni => {
-                format!("set local fence.ticket = '{ticket}'")
-            }
-        }
+        self.kind().present(ticket)
     }
 
     /// Builds the commands that append an entry within a transaction.
@@ -251,14 +256,14 @@ impl Database {
     /// Reads the whole guarded log from a database server, with each lock's entries in commit
     /// order.
     pub(super) async fn read_log(self, port: u16) -> Result<Vec<Entry>, String> {
-        let mut admin = Connection::open(&self.administrator(port)).await?;
+        let mut admin = connection::open(&self.administrator(port)).await?;
         let mut log = Vec::new();
         for lane in 0..LANES {
             let read = match self.is_redis() {
                 true => format!("lrange log:{lane} 0 -1"),
                 false => format!("select entry from log where lane = {lane} order by place"),
             };
-            for entry in admin.run(&read).await? {
+            for entry in admin.try_run(&read).await? {
                 let numbers = entry.split_once(':');
                 let numbers = numbers.and_then(|(a, b)| Some((a.parse().ok()?, b.parse().ok()?)));
                 let (token, id) =
@@ -276,7 +281,7 @@ impl Database {
             Database::Mariadb => ("select @@read_only + 0", "0"),
             Database::Redis | Database::RedisData => ("role", "master"),
         };
-        let answer = admin.run(question).await?;
+        let answer = admin.try_run(question).await?;
         Ok(answer.first().is_some_and(|answer| answer == yes))
     }
 }
@@ -291,7 +296,7 @@ async fn create_log(admin: &mut Connection) -> Result<(), String> {
         "grant select, insert on log to app",
         "grant select, update on heads to app",
     ] {
-        admin.run(statement).await?;
+        admin.try_run(statement).await?;
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use super::text;
 use super::writer::{Attempts, Grant, RETRY_PAUSE, SERVED_WITHIN, Target, Writer};
 use crate::chaos::handovers::{FenceArgs, Handovers, Site};
 use crate::chaos::history::now;
-use crate::connection::Connection;
+use crate::connection;
 
 /// Interval at which the replica is asked whether it has been promoted.
 const PROMOTION_POLL: Duration = Duration::from_millis(20);
@@ -222,7 +222,7 @@ impl Director {
 async fn watch_promotion(database: Database, port: u16, mut not_yet: u64) -> (u64, u64) {
     loop {
         // Sentinel closes the connections of a server that it promotes.
-        if let Ok(mut admin) = Connection::open(&database.administrator(port)).await {
+        if let Ok(mut admin) = connection::open(&database.administrator(port)).await {
             loop {
                 let asked = now();
                 match database.is_primary(&mut admin).await {

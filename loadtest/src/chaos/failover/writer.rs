@@ -15,7 +15,7 @@ use super::database::{Database, Entry, Scope, lock};
 use super::judge::{Attempt, Outcome};
 use super::text;
 use crate::chaos::history::now;
-use crate::connection::Connection;
+use crate::connection::{self, Connection};
 
 /// The error code for a stale ticket.
 const STALE: &str = "FN001";
@@ -203,7 +203,7 @@ impl Writer {
         if self.connection.is_none() {
             let url = database.application(self.target.gateways[self.gateway]);
             let at_startup = self.has_startup_tickets().then_some(ticket);
-            self.connection = Some(Connection::open_under(&url, at_startup).await?);
+            self.connection = Some(connection::open_under(&url, at_startup).await?);
             self.presented = at_startup.map(|_| entry.token);
         }
         let present = database.present(ticket);
@@ -225,7 +225,7 @@ impl Writer {
 
     async fn run(&mut self, command: &str) -> Result<(), String> {
         let connection = self.connection.as_mut().ok_or("not connected")?;
-        connection.run(command).await.map(drop)
+        Ok(connection.try_run(command).await.map(drop)?)
     }
 }
 

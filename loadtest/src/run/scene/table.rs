@@ -7,7 +7,7 @@ use std::str::FromStr;
 use lockd_harness::target::{ROWS, Target};
 use lockd_harness::upstream::UpstreamChoice;
 
-use crate::connection::Connection;
+use crate::connection;
 
 /// The start of the table's name. Random digits follow, so that runs do not collide.
 const NAME_PREFIX: &str = "lockd_loadtest_";
@@ -155,10 +155,10 @@ impl Table {
 
     /// Runs a statement on a new connection, because an idle one may not outlast the run.
     async fn run(&self, statement: &str) -> Result<(), String> {
-        let mut connection = Connection::open(&self.gateway.url).await?;
-        let result = connection.run(statement).await;
+        let mut connection = connection::open(&self.gateway.url).await?;
+        let result = connection.try_run(statement).await;
         connection.close().await;
-        result.map(drop)
+        Ok(result.map(drop)?)
     }
 }
 

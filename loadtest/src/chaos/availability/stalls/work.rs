@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lockd_client::{Background, Client, LockGuard};
+use lockd_testbed::fenced::{self, Connection, Driver};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::verdict::{Failure, Outcome, Work};
 use crate::chaos::availability::stage::{Gateway, JOB_USER, Stage};
 use crate::chaos::failover::database::{Database, Scope, lock};
 use crate::chaos::reason;
-use crate::connection::{Connection, postgres_error};
 
 /// TTL of the holders' session, which must outlast a frozen cell.
 const TTL: Duration = Duration::from_secs(3600);
@@ -210,7 +210,7 @@ impl Worker {
             (Ok(at), true) if at >= stall_end => Err(Failure::Unsafe(
                 "a login succeeded although its grant ended while it waited",
             )),
-            (Err(error), _) if !error.contains("FN001") => Err(error.into()),
+            (Err(error), _) if !error.contains("FN001") => Err(error.to_string().into()),
             _ => Ok(()),
         }
     }
@@ -281,7 +281,7 @@ impl Worker {
     /// Sends a statement and a large query, without waiting in between.
     async fn run_in_batch(&self, connection: &mut Connection, first: &str) -> Result<(), String> {
         let large = format!("select length('{}')", "x".repeat(BATCH_BYTES));
-        let Connection::Postgres(client) = connection else {
+        let Driver::Postgres(client) = &connection.driver else {
             return self
                 .run(connection, &format!("{first}; {large}"))
                 .await
@@ -291,7 +291,7 @@ impl Worker {
             tokio::join!(biased; client.batch_execute(first), client.batch_execute(&large))
         };
         let (first, second) = timeout(self.site.patience(), both).await.map_err(reason)?;
-        first.and(second).map_err(postgres_error)
+        Ok(first.and(second).map_err(fenced::Failure::from)?)
     }
 
     async fn connect(&self) -> Result<Connection, String> {
@@ -300,10 +300,10 @@ impl Worker {
             .as_ref()
             .filter(|_| self.scope() == Some(Scope::Session));
         let ticket = guard.map(LockGuard::tickets);
-        Connection::open_within(&self.url, ticket.as_deref(), self.site.patience()).await
+        Ok(Connection::open_within(&self.url, ticket.as_deref(), self.site.patience()).await?)
     }
 
     async fn run(&self, connection: &mut Connection, sql: &str) -> Result<Vec<String>, String> {
-        connection.run_within(sql, self.site.patience()).await
+        Ok(connection.try_run(sql).await?)
     }
 }
