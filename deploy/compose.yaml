@@ -3,6 +3,13 @@
 #   docker compose -f deploy/compose.yaml up -d --wait
 #   docker compose -f deploy/compose.yaml run --rm cli lock demo -- printenv LOCKD_TOKEN
 #
+# For your application's container in the same network, put this command's output into
+# LOCKD_IDENTITY:
+#
+#   docker compose -f deploy/compose.yaml run --rm -T cli client export /var/lib/lockd/cell client
+#
+# For programs outside of containers, also add `127.0.0.1 node-1 node-2 node-3` to /etc/hosts.
+#
 # All containers share one volume with all keys, so this is for development only.
 name: lockd
 
