@@ -51,7 +51,7 @@ impl LockGuard {
             if tickets.is_empty() {
                 return Err(BeginError::NoTicket);
             }
-            let is_simulated = self.session.shared.clock.is_manual();
+            let is_simulated = self.handle.session.shared.clock.is_manual();
             let tickets = Some(Tickets(&tickets)).filter(|_| !is_simulated);
             let begun = database.begin_fenced(tickets).await;
             // Check the lock again: it may have been lost during the wait for a connection, and a

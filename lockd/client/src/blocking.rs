@@ -299,7 +299,7 @@ impl LockGuard {
     /// # Errors
     /// [`CannotBlock`].
     pub fn wait_lost(&self) -> Result<LostReason, CannotBlock> {
-        wait(&self.0.session.shared, self.0.lost())
+        wait(&self.0.handle.session.shared, self.0.lost())
     }
 
     /// Waits up to `within` for the loss of the lock. Returns `None` if the lock is still held.
@@ -307,7 +307,7 @@ impl LockGuard {
     /// # Errors
     /// [`CannotBlock`].
     pub fn wait_lost_timeout(&self, within: Duration) -> Result<Option<LostReason>, CannotBlock> {
-        let shared = &self.0.session.shared;
+        let shared = &self.0.handle.session.shared;
         wait(shared, shared.clock.timeout(within, self.0.lost()))
     }
 
@@ -316,7 +316,7 @@ impl LockGuard {
     /// # Errors
     /// [`DowngradeError`], which contains the unchanged guard.
     pub fn downgrade(self) -> Result<LockGuard, DowngradeError> {
-        let session = Arc::clone(&self.0.session);
+        let session = Arc::clone(&self.0.handle.session);
         match can_wait(&session.shared) {
             Ok(runtime) => runtime.block_on(self.0.downgrade()).map(LockGuard),
             Err(problem) => Err(DowngradeError {
@@ -332,7 +332,7 @@ impl LockGuard {
     /// [`ReleaseError`]; with [`ReleaseError::CannotBlock`] the lock is still released, but the
     /// call does not wait for the confirmation.
     pub fn release(self) -> Result<ReleaseOutcome, ReleaseError> {
-        let session = Arc::clone(&self.0.session);
+        let session = Arc::clone(&self.0.handle.session);
         wait(&session.shared, self.0.release())?
     }
 }

@@ -302,7 +302,10 @@ impl ClientBuilder {
         let timeouts = (self.request_timeout, within);
         let shared = Shared::new(commands, cell, timeouts, clock, dial_history, runtime);
         #[cfg(feature = "test-kit")]
-        let shared = shared.reporting_to(&self.place);
+        let shared = match &self.place {
+            TaskRunner::Real(_) => shared,
+            TaskRunner::Kit(edges) => shared.reporting_to(edges.on_request.clone()),
+        };
         Ok(Arc::new(shared))
     }
 }

@@ -16,9 +16,9 @@ use crate::error::{
     DowngradeProblem, ErrorKind, LostReason, MetadataError, QueryError, ReleaseError,
     ReleaseOutcome,
 };
-use crate::handle::Session;
-use crate::handle::command::{Command, ReleaseReply};
-use crate::lease::{Grant, GuardState, HeldLock};
+use crate::handle::GrantHandle;
+use crate::handle::command::Command;
+use crate::lease::{GuardState, HeldLock};
 use crate::login::{self, LoginError};
 use crate::owners::Owned;
 use crate::trace::{self, Names};
@@ -35,21 +35,17 @@ use crate::trace::{self, Names};
 /// compare the [token](LockGuard::token) where the data is stored.
 #[must_use = "dropping a guard releases its locks"]
 pub struct LockGuard {
-    pub(crate) grant: Arc<Grant>,
-    pub(crate) session: Arc<Session>,
-    released: bool,
+    pub(crate) handle: GrantHandle,
     /// In a client with several cells, records that the lock's owner (such as a thread) holds a
     /// lock in this cell, until the guard is dropped.
     _owned: Option<Box<Owned>>,
 }
 
 impl LockGuard {
-    pub(crate) fn new(grant: Arc<Grant>, session: Arc<Session>) -> LockGuard {
+    pub(crate) fn new(handle: GrantHandle, owned: Option<Owned>) -> LockGuard {
         LockGuard {
-            grant,
-            session,
-            released: false,
-            _owned: None,
+            handle,
+            _owned: owned.map(Box::new),
         }
     }
 
@@ -132,19 +128,19 @@ impl LockGuard {
     /// Returns every lock that this guard holds, in the order in which they were requested.
     #[must_use]
     pub fn locks(&self) -> &[HeldLock] {
-        &self.grant.locks
+        &self.handle.grant.locks
     }
 
     fn first(&self) -> &HeldLock {
         // Index 0 exists, because a guard is only built from a grant of at least one lock: see
         // `Slot::done`.
-        &self.grant.locks[0]
+        &self.handle.grant.locks[0]
     }
 
     /// The session that holds the lock.
     #[must_use]
     pub fn session(&self) -> SessionId {
-        self.grant.lease.session
+        self.handle.grant.lease.session
     }
 
     /// Returns the time, by [`now`](crate::now), until which the cell makes no conflicting grant,
@@ -156,7 +152,7 @@ impl LockGuard {
     /// until then to stop.
     #[must_use]
     pub fn deadline(&self) -> Time {
-        self.grant.deadline()
+        self.handle.grant.deadline()
     }
 
     /// Returns the time left until the deadline; zero once the lock is lost.
@@ -164,7 +160,7 @@ impl LockGuard {
     pub fn remaining(&self) -> Duration {
         match self.state() {
             GuardState::Lost { .. } => Duration::ZERO,
-            _ => self.deadline().since(self.grant.lease.clock.now()),
+            _ => self.deadline().since(self.handle.grant.lease.clock.now()),
         }
     }
 
@@ -173,7 +169,7 @@ impl LockGuard {
     /// [the exceptions](crate#losing-a-lock), such as a clock that has stood still.
     #[must_use]
     pub fn state(&self) -> GuardState {
-        self.grant.state()
+        self.handle.grant.state()
     }
 
     /// Fails once the lock must no longer be relied on. Call this between steps of work.
@@ -199,12 +195,12 @@ impl LockGuard {
     #[doc(hidden)]
     pub fn restart_limit(&self, at_most: Option<Duration>) -> Result<(), LostReason> {
         self.check()?;
-        self.grant.restart_limit(at_most);
+        self.handle.grant.restart_limit(at_most);
         // Ignore a failed send: if the background task is gone, the lock becomes free when its
         // lease ends.
-        let _ = self.session.send(Command::LimitMoved {
-            slot: self.session.slot(),
-            grant: Arc::clone(&self.grant),
+        let _ = self.handle.session.send(Command::LimitMoved {
+            slot: self.handle.session.slot(),
+            grant: Arc::clone(&self.handle.grant),
         });
         self.check()
     }
@@ -215,13 +211,13 @@ impl LockGuard {
     /// Keeping the guard does not keep the lock. The next holder can start at the
     /// [deadline](LockGuard::deadline), or earlier if an operator has broken the lock "at once".
     pub async fn lost(&self) -> LostReason {
-        self.grant.lost().await
+        self.handle.grant.lost().await
     }
 
     /// Like [`lost`](LockGuard::lost), for a separate task: the future borrows nothing and does not
     /// keep the lock. After a release it resolves when the session ends, if not before.
     pub fn lost_owned(&self) -> impl Future<Output = LostReason> + Send + use<> {
-        let grant = Arc::clone(&self.grant);
+        let grant = Arc::clone(&self.handle.grant);
         async move { grant.lost().await }
     }
 
@@ -260,7 +256,7 @@ impl LockGuard {
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
         let span = trace::span!(
             "run",
-            locks = %Names(&self.grant.locks),
+            locks = %Names(&self.handle.grant.locks),
             outcome = field::Empty,
         );
         let run = async {
@@ -284,17 +280,17 @@ impl LockGuard {
     pub async fn downgrade(self) -> Result<LockGuard, DowngradeError> {
         let (reply, outcome) = oneshot::channel();
         let downgrade = Command::Downgrade {
-            slot: self.session.slot(),
-            grant: Arc::clone(&self.grant),
+            slot: self.handle.session.slot(),
+            grant: Arc::clone(&self.handle.grant),
             reply,
         };
         // Ignore a failed send: if the background task is gone, the reply channel closes and the
         // downgrade fails with `Closed`.
-        let _ = self.session.send(downgrade);
+        let _ = self.handle.session.send(downgrade);
         match outcome.await.unwrap_or(Err(DowngradeProblem::Closed)) {
             Ok(grant) => {
                 let mut guard = self;
-                guard.grant = grant;
+                guard.handle.grant = grant;
                 Ok(guard)
             }
             Err(problem) => Err(DowngradeError {
@@ -338,15 +334,15 @@ impl LockGuard {
     ) -> Result<EventNumber, MetadataError> {
         let (reply, outcome) = oneshot::channel();
         let command = Command::SetMetadata {
-            slot: self.session.slot(),
-            grant: Arc::clone(&self.grant),
+            slot: self.handle.session.slot(),
+            grant: Arc::clone(&self.handle.grant),
             expect,
             value: Value::new(bytes)?,
             reply,
         };
         // Ignore a failed send: if the background task is gone, the reply channel closes and the
         // metadata update fails with `Closed`.
-        let _ = self.session.send(command);
+        let _ = self.handle.session.send(command);
         outcome.await.unwrap_or(Err(MetadataError::Closed))
     }
 
@@ -356,7 +352,7 @@ impl LockGuard {
     /// # Errors
     /// [`QueryError`].
     pub async fn metadata(&self) -> Result<Option<Metadata>, QueryError> {
-        let detail = ask::who(&*self.session, self.name()).await?;
+        let detail = ask::who(&*self.handle.session, self.name()).await?;
         let mut holders = detail.into_iter().flat_map(|detail| detail.holders);
         let own = holders.find(|holder| holder.token == self.token());
         Ok(own.and_then(|holder| holder.metadata))
@@ -375,10 +371,10 @@ impl LockGuard {
         let (reply, outcome) = oneshot::channel();
         let span = trace::span!(
             "release",
-            locks = %Names(&self.grant.locks),
+            locks = %Names(&self.handle.grant.locks),
             outcome = field::Empty,
         );
-        self.hand_back(Some(reply));
+        self.handle.release(Some(reply));
         let outcome = outcome.instrument(span.clone()).await;
         let result = outcome.unwrap_or(Err(ReleaseError::Closed));
         let well = match result {
@@ -387,32 +383,6 @@ impl LockGuard {
         };
         trace::outcome(&span, &result, well);
         result
-    }
-
-    pub(crate) fn owned_by(mut self, owned: Option<Owned>) -> LockGuard {
-        self._owned = owned.map(Box::new);
-        self
-    }
-
-    /// Asks the background task to release the lock, unless that was done before.
-    pub(crate) fn hand_back(&mut self, reply: Option<ReleaseReply>) {
-        if !std::mem::replace(&mut self.released, true) {
-            self.grant.cancel_limit();
-            let release = Command::Release {
-                slot: self.session.slot(),
-                grant: Arc::clone(&self.grant),
-                reply,
-            };
-            // Ignore a failed send: if the background task is gone, the lock becomes free when its
-            // lease ends.
-            let _ = self.session.send(release);
-        }
-    }
-}
-
-impl Drop for LockGuard {
-    fn drop(&mut self) {
-        self.hand_back(None);
     }
 }
 

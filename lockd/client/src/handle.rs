@@ -1,5 +1,6 @@
 //! The user's handle to a session, shared by [`Client`](crate::Client)s, guards and waiting
-//! acquisitions. When the last of them is dropped, the session is closed.
+//! acquisitions. When the last of them is dropped, the session is closed. Likewise, dropping the
+//! handle to a grant releases that grant.
 
 pub(crate) mod command;
 
@@ -14,7 +15,8 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::clock::Clock;
 use crate::core::RequestId;
 use crate::dial_history::DialHistory;
-use command::{Command, SlotId};
+use crate::lease::Grant;
+use command::{Command, ReleaseReply, SlotId};
 
 /// The handle through which a client's methods send commands to its background task.
 #[derive(Debug)]
@@ -65,12 +67,10 @@ impl Shared {
         }
     }
 
-    /// Reports each command to the test kit, if `runner` is one.
+    /// Reports each command to a test kit.
     #[cfg(feature = "test-kit")]
-    pub(crate) fn reporting_to(mut self, runner: &crate::background::TaskRunner) -> Shared {
-        if let crate::background::TaskRunner::Kit(edges) = runner {
-            self.on_request = Some(edges.on_request.clone());
-        }
+    pub(crate) fn reporting_to(mut self, on_request: crate::test_kit::OnRequest) -> Shared {
+        self.on_request = Some(on_request);
         self
     }
 
@@ -141,5 +141,45 @@ impl Drop for Session {
         };
         // Ignore a failed send: if the background task is gone, the session ends with its lease.
         let _ = self.shared.send(close);
+    }
+}
+
+/// The user's handle to one grant, which keeps its session open. Dropping the handle releases the
+/// grant, so a grant is not leaked if its caller has stopped waiting for it.
+#[derive(Debug)]
+pub(crate) struct GrantHandle {
+    pub(crate) grant: Arc<Grant>,
+    pub(crate) session: Arc<Session>,
+    released: bool,
+}
+
+impl GrantHandle {
+    pub(crate) fn new(grant: Arc<Grant>, session: Arc<Session>) -> GrantHandle {
+        GrantHandle {
+            grant,
+            session,
+            released: false,
+        }
+    }
+
+    /// Asks the background task to release the grant, unless that was done before.
+    pub(crate) fn release(&mut self, reply: Option<ReleaseReply>) {
+        if !std::mem::replace(&mut self.released, true) {
+            self.grant.cancel_limit();
+            let release = Command::Release {
+                slot: self.session.slot(),
+                grant: Arc::clone(&self.grant),
+                reply,
+            };
+            // Ignore a failed send: if the background task is gone, the lock becomes free when its
+            // lease ends.
+            let _ = self.session.send(release);
+        }
+    }
+}
+
+impl Drop for GrantHandle {
+    fn drop(&mut self) {
+        self.release(None);
     }
 }

@@ -15,8 +15,8 @@ use crate::clock::Clock;
 use crate::core::RequestId;
 use crate::error::{AcquireError, LostReason};
 use crate::guard::LockGuard;
-use crate::handle::Session;
 use crate::handle::command::{Command, Queued, Queueing, Waiter};
+use crate::handle::{GrantHandle, Session};
 use crate::name::NameArg;
 use crate::pause::await_grant;
 use crate::routes::Routes;
@@ -332,7 +332,7 @@ impl LockBuilder {
         let asked = Asked::now(&self.session.shared.clock);
         let result = submit(self.session, acquire, self.wait, self.at_most, self.queued);
         let result = result.instrument(span.clone());
-        let result = result.await.map(|guard| guard.owned_by(owned));
+        let result = result.await.map(|handle| LockGuard::new(handle, owned));
         if let Ok(guard) = &result {
             span.record("token", guard.token().0);
             asked.granted(guard.locks());
@@ -354,7 +354,7 @@ async fn submit(
     wait: Wait,
     at_most: Option<Duration>,
     queued: Option<Queued>,
-) -> Result<LockGuard, AcquireError> {
+) -> Result<GrantHandle, AcquireError> {
     check(&acquire)?;
     let queueing = Arc::new(Queueing::new(queued));
     let once = || attempt(&session, &acquire, wait, at_most, &queueing);
@@ -398,7 +398,7 @@ async fn attempt(
     wait: Wait,
     at_most: Option<Duration>,
     queueing: &Arc<Queueing>,
-) -> Result<LockGuard, AcquireError> {
+) -> Result<GrantHandle, AcquireError> {
     let (reply, mut answer) = oneshot::channel();
     let request = session.shared.next_request();
     let command = Command::Submit {

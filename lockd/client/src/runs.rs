@@ -73,7 +73,7 @@ impl LockGuard {
     /// Changes the record of the job that has this lock's name. Returns `None` if the session ends
     /// before the answer, so that the outcome is unknown.
     pub async fn record(&self, change: JobChange) -> Option<Outcome> {
-        submit(&self.session, self.name(), change).await
+        submit(&self.handle.session, self.name(), change).await
     }
 
     /// Asks whether a gateway has seen a login under this grant. Retries while the lock is held.
@@ -81,7 +81,12 @@ impl LockGuard {
         let asking = async {
             loop {
                 let (lock, token) = (self.name().clone(), self.token());
-                match self.session.ask(Query::Receipt { lock, token }).await {
+                match self
+                    .handle
+                    .session
+                    .ask(Query::Receipt { lock, token })
+                    .await
+                {
                     Ok(Answer::Receipt(receipt)) => return receipt,
                     Err(QueryError::Unavailable { .. }) => {}
                     _ => return LoginUse::Unknown,

@@ -11,14 +11,13 @@ use lockd_protocol::client::{
 use lockd_protocol::{EventNumber, Millis, SessionId, Token};
 use tokio::sync::{Notify, oneshot};
 
-use super::{Current, Session};
+use super::{Current, GrantHandle, Session};
 use crate::config::ClientConfig;
 use crate::core::{RequestId, Time};
 use crate::error::{
     AcquireError, BreakError, ConnectError, DowngradeProblem, MetadataError, ReleaseError,
     ReleaseOutcome,
 };
-use crate::guard::LockGuard;
 use crate::inbox::Inbox;
 use crate::lease::Grant;
 
@@ -205,7 +204,7 @@ pub(crate) enum Waiter {
         at_most: Option<Duration>,
         session: Arc<Session>,
         queueing: Arc<Queueing>,
-        reply: oneshot::Sender<Result<LockGuard, AcquireError>>,
+        reply: oneshot::Sender<Result<GrantHandle, AcquireError>>,
     },
     Downgrade {
         grant: Arc<Grant>,

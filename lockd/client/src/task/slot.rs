@@ -19,9 +19,8 @@ use crate::error::{
     AcquireError, BreakError, ConnectError, DowngradeProblem, LostReason, MetadataError,
     ReleaseError, ReleaseOutcome,
 };
-use crate::guard::LockGuard;
-use crate::handle::Current;
 use crate::handle::command::{Broken, Opener, SessionSettings, Waiter};
+use crate::handle::{Current, GrantHandle};
 use crate::lease::{Grant, GuardState, HeldLock, Lease};
 use crate::short_ttl::MissedAnswer;
 
@@ -225,8 +224,8 @@ impl Slot {
         }
     }
 
-    /// Sends the outcome of a request to its waiter, which may have gone. A guard that cannot be
-    /// delivered is dropped, which releases its lock.
+    /// Sends the outcome of a request to its waiter, which may have gone. A grant's handle that
+    /// cannot be delivered is dropped, which releases the grant.
     pub(crate) fn done(
         &mut self,
         now: Time,
@@ -246,20 +245,20 @@ impl Slot {
                 let locks = held_locks(&wants, &outcome, tickets);
                 let lease = self.lease.clone();
                 let granted = matches!(outcome, Outcome::Granted(_));
-                let guard = lease.filter(|_| granted).map(|lease| {
+                let handle = lease.filter(|_| granted).map(|lease| {
                     let own = at_most.map_or(Time::MAX, |span| now.after(span));
                     let inherited = locks.iter().map(|lock| self.limits.earliest_of(lock.token));
                     let inherited = inherited.fold(Time::MAX, Time::min);
                     let grant = Arc::new(Grant::new(locks, sequence, lease, own, inherited));
                     self.limits.update(&grant);
                     self.grants.insert(sequence, Arc::clone(&grant));
-                    LockGuard::new(grant, session)
+                    GrantHandle::new(grant, session)
                 });
-                // If the cell's grant does not match the request, drop its guard, which releases
+                // If the cell's grant does not match the request, drop its handle, which releases
                 // the grant.
-                let guard = guard.filter(|guard| !guard.locks().is_empty());
-                let guard = guard.ok_or_else(|| not_acquired(&wants, outcome));
-                drop(reply.send(guard));
+                let handle = handle.filter(|handle| !handle.grant.locks.is_empty());
+                let handle = handle.ok_or_else(|| not_acquired(&wants, outcome));
+                drop(reply.send(handle));
             }
             Waiter::Downgrade { grant, reply } => {
                 let _ = reply.send(self.downgraded(&grant, outcome, tickets));

@@ -152,7 +152,8 @@ impl Opened {
             slot: 0,
         };
         self.answer(1, Outcome::Granted(vec![granted]));
-        answer.try_recv().expect("answered")
+        let answer = answer.try_recv().expect("answered");
+        answer.map(|handle| LockGuard::new(handle, None))
     }
 }
 
@@ -180,7 +181,7 @@ fn release_during_a_downgrade_leaves_no_grant() {
     let mut opened = Opened::new();
     let guard = opened.acquire(Wants::One(want("a")), 0).expect("granted");
     let (reply, _outcome) = oneshot::channel();
-    let grant = Arc::clone(&guard.grant);
+    let grant = Arc::clone(&guard.handle.grant);
     let downgrade = Command::Downgrade {
         slot: SLOT,
         grant,

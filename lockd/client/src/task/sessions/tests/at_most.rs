@@ -57,7 +57,7 @@ async fn a_release_after_a_pause_reports_the_loss_and_frees_the_lock() {
 #[tokio::test]
 async fn a_timely_release_is_no_loss_even_if_the_timer_fires_first() {
     let (mut opened, clock, guard) = limited().await;
-    let grant = Arc::clone(&guard.grant);
+    let grant = Arc::clone(&guard.handle.grant);
     let releasing = tokio::spawn(guard.release());
     tokio::task::yield_now().await;
     clock.set(clock.now().after(LIMIT));
