@@ -142,19 +142,6 @@ impl Client {
         Segments(self.0.segments(name, count))
     }
 
-    /// Takes a lock from its holders, as an operator. See [`crate::Client::break_lock`].
-    ///
-    /// # Errors
-    /// [`BreakError`].
-    pub fn break_lock(
-        &self,
-        name: impl Into<NameArg>,
-        reason: &str,
-        at_once: bool,
-    ) -> Result<Broken, BreakError> {
-        self.wait(self.0.break_lock(name, reason, at_once))?
-    }
-
     /// Returns the holders and waiters of a lock. See [`crate::Client::who`].
     ///
     /// # Errors
@@ -163,6 +150,18 @@ impl Client {
         self.wait(self.0.who(name))?
     }
 
+    /// Closes the session, which releases its locks. See [`crate::Client::close`].
+    ///
+    /// # Errors
+    /// [`CannotBlock`]; the session is then closed when the last of its handles is dropped.
+    pub fn close(self) -> Result<(), CannotBlock> {
+        let client = self.0.clone();
+        self.wait(client.close())
+    }
+}
+
+/// # For operators
+impl Client {
     /// Returns all locks whose names begin with `prefix`. See [`crate::Client::locks`].
     ///
     /// # Errors
@@ -179,13 +178,17 @@ impl Client {
         self.wait(self.0.sessions())?
     }
 
-    /// Closes the session, which releases its locks. See [`crate::Client::close`].
+    /// Takes a lock from its holders, as an operator. See [`crate::Client::break_lock`].
     ///
     /// # Errors
-    /// [`CannotBlock`]; the session is then closed when the last of its handles is dropped.
-    pub fn close(self) -> Result<(), CannotBlock> {
-        let client = self.0.clone();
-        self.wait(client.close())
+    /// [`BreakError`].
+    pub fn break_lock(
+        &self,
+        name: impl Into<NameArg>,
+        reason: &str,
+        at_once: bool,
+    ) -> Result<Broken, BreakError> {
+        self.wait(self.0.break_lock(name, reason, at_once))?
     }
 }
 

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockd_protocol::client::{Answer, Operation, Query, Wants};
-use lockd_protocol::{CellId, CellMap, LockName, SessionId, Token};
+use lockd_protocol::client::{Answer, LockDetail, Query, Wants};
+use lockd_protocol::{CellId, CellMap, LockName, SessionId};
 use tokio::sync::oneshot;
 
-use crate::ask::{Ask as _, unexpected};
+use crate::ask::{self, Ask, unexpected};
 use crate::cells::Cells;
-use crate::check::check_reason;
 use crate::config::{ClientConfig, field};
-use crate::error::{AcquireError, BreakError, ConfigError, QueryError, WatchError};
+use crate::error::{AcquireError, ConfigError, QueryError, WatchError};
 use crate::handle::Session;
-use crate::handle::command::{Broken, Command, Waiter};
+use crate::handle::command::Command;
+use crate::listing;
 use crate::name::NameArg;
 use crate::routes::Routes;
 
@@ -34,6 +34,8 @@ const CLOSE_AGAIN: Duration = Duration::from_millis(100);
 ///
 /// A client with several [`Cells`] opens a session in each when it first needs a lock there. Calls
 /// that name no lock, such as [`status`](Client::status), go to the client's own cell.
+///
+/// The methods that inspect or administer a cell are listed [separately](Client#for-operators).
 #[derive(Clone, Debug)]
 pub struct Client {
     /// The client's session in its own cell, which has all locks that match no prefix.
@@ -206,81 +208,12 @@ impl Client {
         Some(Client::new(Arc::clone(session)))
     }
 
-    /// Takes a lock from its holders. Only operators may.
-    ///
-    /// By default the holder is told, and the lock moves when it has let go or its lease must
-    /// have ended. With `at_once` the lock moves at once, and for the rest of its lease the old
-    /// holder may believe that it still holds it. Then only the fence protects the data, and only
-    /// from the moment at which the next holder presents its ticket.
+    /// The holders and waiters of a lock, in order; `None` if it has neither.
     ///
     /// # Errors
-    /// [`BreakError`]; its [`kind`](BreakError::kind) tells whether the lock may have been broken.
-    pub async fn break_lock(
-        &self,
-        name: impl Into<NameArg>,
-        reason: &str,
-        at_once: bool,
-    ) -> Result<Broken, BreakError> {
-        self.submit_break(name.into().0?, None, reason, at_once)
-            .await
-    }
-
-    /// Like [`Client::break_lock`], but only for the grant with this token: other and later
-    /// holders keep the lock.
-    ///
-    /// Upgrade all nodes before the first call. A follower of a release without
-    /// [`NodeReader::report`](crate::NodeReader::report) stops at this entry of the log.
-    ///
-    /// # Errors
-    /// [`BreakError::NothingToBreak`] if that grant has ended; otherwise as [`Client::break_lock`].
-    pub async fn break_grant(
-        &self,
-        name: impl Into<NameArg>,
-        token: Token,
-        reason: &str,
-        at_once: bool,
-    ) -> Result<Broken, BreakError> {
-        self.submit_break(name.into().0?, Some(token), reason, at_once)
-            .await
-    }
-
-    async fn submit_break(
-        &self,
-        lock: LockName,
-        token: Option<Token>,
-        reason: &str,
-        at_once: bool,
-    ) -> Result<Broken, BreakError> {
-        check_reason(reason)?;
-        let (reply, outcome) = oneshot::channel();
-        let session = self.session_of(&lock);
-        let reason = reason.to_owned();
-        let operation = match token {
-            Some(token) => Operation::BreakGrant {
-                lock,
-                token,
-                reason,
-                at_once,
-            },
-            None => Operation::Break {
-                lock,
-                reason,
-                at_once,
-            },
-        };
-        let shared = &session.shared;
-        let command = Command::Submit {
-            slot: session.slot(),
-            request: shared.next_request(),
-            operation,
-            waiter: Waiter::Break(reply),
-        };
-        session.send(command).map_err(|_| BreakError::Closed)?;
-        let within = shared.request_timeout;
-        match shared.clock.timeout(within, outcome).await {
-            Some(outcome) => outcome.unwrap_or(Err(BreakError::Closed)),
-            None => Err(BreakError::Unavailable { within }),
-        }
+    /// [`QueryError`].
+    pub async fn who(&self, name: impl Into<NameArg>) -> Result<Option<LockDetail>, QueryError> {
+        ask::who(self, &name.into().0?).await
     }
 
     /// Closes a session that another process opened under this identity in the client's own cell,
@@ -353,5 +286,23 @@ impl Client {
             .clock
             .timeout(shared.request_timeout, all_closed)
             .await;
+    }
+}
+
+impl Ask for Client {
+    async fn ask(&self, query: Query) -> Result<Answer, QueryError> {
+        let session = match (&query, &self.routes) {
+            (Query::Lock { lock, .. }, _) => self.session_of(lock),
+            (
+                Query::Locks {
+                    prefix,
+                    after,
+                    limit,
+                },
+                Some(routes),
+            ) => return listing::locks(routes, prefix, after.clone(), *limit).await,
+            _ => &self.session,
+        };
+        session.ask(query).await
     }
 }

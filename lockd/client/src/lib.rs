@@ -170,7 +170,6 @@ mod node_access;
 mod node_reader;
 mod owners;
 mod pause;
-mod query;
 mod routes;
 mod runs;
 mod session_builder;
@@ -183,6 +182,9 @@ pub mod test_kit;
 mod trace;
 mod transport;
 mod watch;
+
+// This module comes last, because rustdoc lists the methods of `Client` in the order of modules.
+mod operator;
 
 pub use ask::Page;
 pub use awaited::NotAcquired;

@@ -3,44 +3,20 @@
 
 use std::time::Duration;
 
-use lockd_protocol::client::{Answer, Query, REPORT_PAUSE_MS, Refusal};
+use lockd_protocol::client::{Answer, Query, REPORT_PAUSE_MS};
 
 use crate::ask::{self, Ask};
-use crate::client::Client;
 use crate::error::{AcquireError, QueryError};
 use crate::handle::Session;
 
 /// How late the answer to an acquisition may be before the client asks whether the cell is paused.
 const OVERDUE: Duration = Duration::from_millis(250);
 
-impl Client {
-    /// Returns how much longer a cell that was restored from a backup grants no locks, or `None` if
-    /// it grants them.
-    ///
-    /// # Errors
-    /// [`QueryError`].
-    pub async fn pause_left(&self) -> Result<Option<Duration>, QueryError> {
-        ask_for_pause(self, Query::Report).await
-    }
-
-    /// Asks the leader, as an operator, to end the pause in which a restored cell grants no locks.
-    /// Returns the pause's remaining time at the request. The pause is over once
-    /// [`Client::pause_left`] returns `None`.
-    ///
-    /// # Errors
-    /// [`QueryError`]. The request may be repeated.
-    pub async fn end_pause(&self, reason: &str) -> Result<Option<Duration>, QueryError> {
-        let max = lockd_protocol::limits::TEXT_BYTES_MAX;
-        if reason.len() > max {
-            let (field, max) = ("the reason".to_owned(), max as u32);
-            return Err(QueryError::Refused(Refusal::BadText { field, max }));
-        }
-        let reason = reason.to_owned();
-        ask_for_pause(self, Query::EndPause { reason }).await
-    }
-}
-
-async fn ask_for_pause(cell: &impl Ask, query: Query) -> Result<Option<Duration>, QueryError> {
+/// Returns the remaining time of the pause, from the report that answers `query`.
+pub(crate) async fn ask_for_pause(
+    cell: &impl Ask,
+    query: Query,
+) -> Result<Option<Duration>, QueryError> {
     match cell.ask(query).await? {
         Answer::Report(report) => {
             let left = report.get(REPORT_PAUSE_MS).and_then(|ms| ms.parse().ok());
