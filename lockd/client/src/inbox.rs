@@ -2,8 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-
-use tokio::sync::Notify;
+use std::task::Waker;
 
 use crate::core::Update;
 use crate::error::WatchError;
@@ -15,7 +14,6 @@ const UPDATES_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     inside: Mutex<Inside>,
-    pub(crate) changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -25,6 +23,7 @@ struct Inside {
     /// is empty.
     overflown: bool,
     over: Option<WatchError>,
+    reader: Option<Waker>,
 }
 
 impl Inbox {
@@ -40,16 +39,21 @@ impl Inbox {
             true => inside.updates.push_back(update),
             false => inside.overflown = true,
         }
-        drop(inside);
-        self.changed.notify_one();
+        wake_reader(inside);
         room
     }
 
     /// Ends the watch with an error, which the user receives after the updates that are still
     /// queued.
     pub(crate) fn end(&self, error: WatchError) {
-        self.inside().over.get_or_insert(error);
-        self.changed.notify_one();
+        let mut inside = self.inside();
+        inside.over.get_or_insert(error);
+        wake_reader(inside);
+    }
+
+    /// Registers the task to wake at the next update, or at the end of the watch.
+    pub(crate) fn register(&self, reader: &Waker) {
+        self.inside().reader = Some(reader.clone());
     }
 
     /// Removes and returns the watch's next queued update, if there is one.
@@ -65,5 +69,14 @@ impl Inbox {
     pub(crate) fn has_overflown(&self) -> bool {
         let mut inside = self.inside();
         inside.updates.is_empty() && std::mem::take(&mut inside.overflown)
+    }
+}
+
+/// Unlocks the queue and then wakes its reader, because an executor may poll the reader at once.
+fn wake_reader(mut inside: MutexGuard<'_, Inside>) {
+    let reader = inside.reader.take();
+    drop(inside);
+    if let Some(reader) = reader {
+        reader.wake();
     }
 }

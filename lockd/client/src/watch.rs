@@ -1,7 +1,11 @@
 //! Watches the holders of locks.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
+use futures_core::Stream;
 use lockd_protocol::client::Scope;
 
 use crate::client::Client;
@@ -24,12 +28,18 @@ use crate::name::NameArg;
 ///
 /// A watch needs no session and keeps none open. It lasts until it is dropped, even after its
 /// client.
+///
+/// A watch is also a [`Stream`], which ends after its first error. Its own methods
+/// [`next`](Watch::next) and [`try_next`](Watch::try_next) take precedence over those of
+/// `StreamExt`, so write `StreamExt::next(&mut watch)` for the stream's next item.
 #[derive(Debug)]
 #[must_use = "dropping a watch ends it"]
 pub struct Watch {
     shared: Arc<Shared>,
     id: WatchId,
     inbox: Arc<Inbox>,
+    /// True once the stream has yielded its error.
+    is_stream_over: bool,
 }
 
 impl Client {
@@ -79,6 +89,7 @@ fn begin(session: &Session, scope: Result<Scope, WatchError>) -> Watch {
         shared: Arc::clone(&session.shared),
         id,
         inbox: Arc::new(Inbox::default()),
+        is_stream_over: false,
     };
     let begun = scope.and_then(|scope| {
         let inbox = Arc::clone(&watch.inbox);
@@ -98,13 +109,7 @@ impl Watch {
     /// # Errors
     /// [`WatchError`] if the watch has ended.
     pub async fn next(&mut self) -> Result<Update, WatchError> {
-        loop {
-            let changed = self.inbox.changed.notified();
-            if let Some(update) = self.take()? {
-                return Ok(update);
-            }
-            changed.await;
-        }
+        poll_fn(|cx| self.poll_update(cx)).await
     }
 
     /// Returns the next update without waiting, if there is one.
@@ -112,10 +117,6 @@ impl Watch {
     /// # Errors
     /// [`WatchError`] if the watch has ended.
     pub fn try_next(&mut self) -> Result<Option<Update>, WatchError> {
-        self.take()
-    }
-
-    fn take(&self) -> Result<Option<Update>, WatchError> {
         let update = self.inbox.take()?;
         if update.is_none() && self.inbox.has_overflown() {
             let again = WatchCommand::Again { id: self.id };
@@ -123,6 +124,26 @@ impl Watch {
             sent.map_err(|_| WatchError::Closed)?;
         }
         Ok(update)
+    }
+
+    fn poll_update(&mut self, cx: &Context<'_>) -> Poll<Result<Update, WatchError>> {
+        // Register first, so that an update that arrives after the check below wakes this task.
+        self.inbox.register(cx.waker());
+        let update = self.try_next().transpose();
+        update.map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+impl Stream for Watch {
+    type Item = Result<Update, WatchError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.is_stream_over {
+            return Poll::Ready(None);
+        }
+        let update = ready!(self.poll_update(cx));
+        self.is_stream_over = update.is_err();
+        Poll::Ready(Some(update))
     }
 }
 

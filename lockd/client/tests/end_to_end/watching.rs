@@ -9,6 +9,8 @@ use lockd_client::{
 };
 use lockd_testbed::cell::in_process;
 use tokio::task::JoinSet;
+// With this trait in scope, `watch.next()` must still call the watch's own method.
+use tokio_stream::StreamExt;
 
 use crate::{connect, in_time, leader, operator, until};
 
@@ -81,6 +83,34 @@ async fn metadata_that_is_too_long_is_refused_before_it_is_sent() {
     let refused = guard.set_metadata(&long).await;
     let text = refused.expect_err("too long").to_string();
     assert!(text.contains("4097") && text.contains("4096"), "{text}");
+}
+
+#[tokio::test]
+async fn watch_is_a_stream_of_updates() {
+    let cell = in_process(None).expect("a cell");
+    let client = connect(&cell).await;
+    let mut watch = client.watch("job");
+    let first = in_time(StreamExt::next(&mut watch)).await;
+    assert!(matches!(first, Some(Ok(Update::Snapshot(_)))), "{first:?}");
+
+    let changes = watch.take(2).map(|update| match update {
+        Ok(Update::Event(event)) => event.change,
+        other => panic!("no event: {other:?}"),
+    });
+    // Nothing but the watch wakes this task.
+    let changes = tokio::spawn(changes.collect::<Vec<_>>());
+    drop(client.lock("job").await.expect("free"));
+    let changes = in_time(changes).await.expect("no panic");
+    assert_eq!(changes, [Change::Granted, Change::Released]);
+}
+
+#[tokio::test]
+async fn stream_of_a_watch_ends_after_its_error() {
+    let cell = in_process(None).expect("a cell");
+    let mut watch = connect(&cell).await.watch("");
+    let items: Vec<_> = in_time((&mut watch).take(2).collect()).await;
+    let error = watch.next().await.expect_err("the name is empty");
+    assert_eq!(items, [Err(error)]);
 }
 
 #[tokio::test]
