@@ -52,7 +52,7 @@ pub use self::server::UpstreamTls;
 pub(crate) use self::server::{current_password, system_authorities, variable};
 pub(crate) use self::sources::Sources;
 pub use self::store::StoreConfig;
-pub(crate) use self::url::Url;
+pub(crate) use self::url::{Url, refuse_unencoded};
 use crate::limits::{
     ADMISSION_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, DRAIN_TIMEOUT_DEFAULT, GUARD_RULES_MAX,
     HANDSHAKE_TIMEOUT_DEFAULT, SOCKET_MODE_DEFAULT, SWEEP_INTERVAL_DEFAULT, SWEEP_INTERVAL_MIN,

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use percent_encoding::percent_decode_str;
 
-use crate::config::{MysqlUrl, Parameters, Upstream, Url};
+use crate::config::{MysqlUrl, Parameters, Upstream, Url, refuse_unencoded};
 use crate::net::upstream::InstallError;
 
 /// The hosts and ports that the `--admin` URL names. An empty list matches any configuration.
@@ -90,7 +90,7 @@ impl Named {
             "redis" | "rediss" => &['@'],
             _ => &MysqlUrl::RESERVED,
         };
-        url.refuse_unencoded(reserved).ok()?;
+        refuse_unencoded(&url, reserved).ok()?;
         for (host, port) in url.servers() {
             named.add_host(host);
             named.add_port(port)?;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use mysql_async::{Opts, UrlError};
 
 use super::server::{self, UpstreamTls};
-use super::{Sources, Url, option_files};
+use super::{Sources, Url, option_files, refuse_unencoded};
 
 /// The hint in errors about a malformed URL.
 const FORM: &str = "write mysql://user:password@host:port/database";
@@ -33,7 +33,7 @@ impl MysqlUrl {
 
     pub(crate) fn parse(url: &str) -> Result<MysqlUrl, String> {
         let parts = Url::split(url).ok_or(FORM)?;
-        parts.refuse_unencoded(&MysqlUrl::RESERVED)?;
+        refuse_unencoded(&parts, &MysqlUrl::RESERVED)?;
         let driver_config = Opts::from_url(&for_driver(&parts)).map_err(|error| match error {
             UrlError::UnknownParameter { param } => format!(
                 "the gateway does not support {param}: remove it; for TLS, write require_ssl=true"

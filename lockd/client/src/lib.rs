@@ -124,6 +124,7 @@
 // - `task` owns the sessions and watches, and runs where `background` puts it. Guards read their
 //   `lease` without blocking. All timers use the client's `clock`.
 // - `check` validates requests, and `trace` has the spans.
+// - `connection_string` is the lexer behind `login`. lockd's own programs use it too.
 
 #![warn(missing_docs)]
 // Without the test kit, the enums for clock, network and executor have one variant each.
@@ -144,6 +145,8 @@ mod check;
 mod client;
 mod clock;
 mod config;
+#[doc(hidden)]
+pub mod connection_string;
 #[cfg_attr(
     not(any(feature = "ring", feature = "aws-lc-rs")),
     path = "crypto/absent.rs"

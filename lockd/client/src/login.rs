@@ -21,19 +21,19 @@ pub fn with_locks(value: &str, locks: &[HeldLock]) -> Result<String, LoginError>
         return Err(LoginError::Shared(shared.name.clone()));
     }
     let users = users::find(value).ok_or(LoginError::Unreadable)?;
-    if users.is_empty() || users.iter().any(|user| user.bytes == 0) {
+    if users.is_empty() || users.iter().any(|user| user.value.is_empty()) {
         return Err(LoginError::NoUser);
     }
     let prefixes: String = locks.iter().map(prefix_of).collect::<Result<_, _>>()?;
     let mut login = String::new();
     let mut copied = 0;
     for user in users {
-        if prefixes.len() + user.bytes > USER_BYTES_MAX {
+        if prefixes.len() + user.value.len() > USER_BYTES_MAX {
             return Err(LoginError::TooLong);
         }
-        login.push_str(&value[copied..user.start]);
+        login.push_str(&value[copied..user.range.start]);
         login.push_str(&prefixes);
-        copied = user.start;
+        copied = user.range.start;
     }
     Ok(login + &value[copied..])
 }

@@ -4,7 +4,7 @@
 use lockd_protocol::login::PREFIX;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::config::{Endpoint, Parameters, variable};
+use crate::config::{Endpoint, Parameters, Url, variable};
 
 const REMEDY: &str = "For this check, set the variable to \
                       postgres://USER:PASSWORD@HOST:PORT/DATABASE or the same with mysql://, with \
@@ -76,30 +76,34 @@ fn in_libpq_syntax(name: &str, value: &str) -> Result<(Dialect, String), Unusabl
     if name == "PGUSER" {
         return Ok((Dialect::Postgres, format!("postgres://{}@", encoded(value))));
     }
-    if let Some((credentials, rest)) = value.rsplit_once("@tcp(") {
-        let credentials = credentials.strip_prefix("mysql://").unwrap_or(credentials);
-        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+    if value.contains("@tcp(") {
+        let dsn = match value.starts_with("mysql://") {
+            true => Url::split(value),
+            false => Url::split_go_dsn(value),
+        };
+        let dsn = dsn.ok_or(Unusable::GoAddress)?;
+        let host = dsn.tcp_address().filter(|host| !host.contains(')'));
+        let host = host.ok_or(Unusable::GoAddress)?;
+        let (user, password) = (dsn.user(), dsn.password().unwrap_or_default());
         let (user, password) = (encoded(user), encoded(password));
-        let (host, rest) = rest.split_once(')').ok_or(Unusable::GoAddress)?;
-        let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (path, query) = dsn.tail.split_once('?').unwrap_or((dsn.tail, ""));
         // Go's driver uses no TLS unless the query overrides that.
         let url = format!("postgres://{user}:{password}@{host}{path}?tls=false&{query}");
         return Ok((Dialect::Mysql, url));
     }
-    let url = value.split_once("://");
-    let Some((scheme, rest)) = url.filter(|(scheme, _)| !scheme.contains('=')) else {
+    let Some(url) = Url::split(value) else {
         return require_keywords(value).map(|()| (Dialect::Postgres, value.to_owned()));
     };
-    let dialect = scheme.split([':', '+']).find_map(|word| match word {
+    let dialect = url.scheme.split([':', '+']).find_map(|word| match word {
         "postgres" | "postgresql" | "postgis" | "pgsql" | "pg" | "pgx" => Some(Dialect::Postgres),
         "mysql" | "mysql2" | "mariadb" | "trilogy" => Some(Dialect::Mysql),
         _ => None,
     });
     let dialect = dialect.ok_or(Unusable::Scheme)?;
-    if rest.split_once('?').is_some_and(|(_, it)| it.contains('@')) {
+    if url.credentials.is_some_and(|it| it.contains('?')) {
         return Err(Unusable::Ambiguous);
     }
-    Ok((dialect, format!("postgres://{rest}")))
+    Ok((dialect, value.replacen(url.scheme, "postgres", 1)))
 }
 
 /// Tells libpq's keywords from the other forms without a scheme.

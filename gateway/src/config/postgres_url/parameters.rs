@@ -7,10 +7,11 @@ mod libpq;
 
 use std::collections::BTreeMap;
 
+use lockd_client::connection_string::keywords;
 use percent_encoding::percent_decode_str;
 
 use super::{FORM, Support};
-use crate::config::url::{AMBIGUOUS, Url};
+use crate::config::url::{AMBIGUOUS, Url, other_reading, refuse_unencoded};
 
 /// The decoded parameters of a connection string. The parts of a URL are under their keywords.
 #[derive(Default)]
@@ -82,13 +83,13 @@ impl Parameters {
     }
 
     fn of_url(url: &Url<'_>) -> Result<Parameters, String> {
-        url.refuse_unencoded(&['@'])?;
+        refuse_unencoded(url, &['@'])?;
         // In `a:5432/b?user=c@d`, `a` may be a host, or a user whose password contains `/` and `?`.
         // Released programs take it for a user.
         let is_known = |(name, value): (&str, Option<&str>)| {
             value.is_some() && !matches!(Support::of(name), Support::Unknown)
         };
-        let other = url.other_reading();
+        let other = other_reading(url);
         let Some(other) = other.filter(|other| other.parameters().any(is_known)) else {
             return Parameters::of_parts(url);
         };
@@ -125,12 +126,10 @@ impl Parameters {
 
     fn of_keywords(text: &str) -> Result<Parameters, String> {
         let mut parameters = Parameters::default();
-        let mut rest = text.trim_start();
-        while !rest.is_empty() {
-            let (name, after) = rest.split_once('=').ok_or(FORM)?;
-            let (value, after) = first_value(after.trim_start()).ok_or(FORM)?;
-            parameters.add(name.trim_end(), &value);
-            rest = after.trim_start();
+        // Any Unicode space separates, so that a pasted no-break space cannot make `password=..` a
+        // part of a host or user, which errors print.
+        for setting in keywords(text, char::is_whitespace).ok_or(FORM)? {
+            parameters.add(setting.key, &setting.text());
         }
         Ok(parameters)
     }
@@ -143,22 +142,6 @@ impl Parameters {
             None => self.set(name, value),
         }
     }
-}
-
-/// Returns the value with which the text begins, and the rest. Fails if a quote is not closed.
-fn first_value(text: &str) -> Option<(String, &str)> {
-    let quoted = text.strip_prefix('\'');
-    let (mut characters, mut value) = (quoted.unwrap_or(text).chars(), String::new());
-    loop {
-        match (characters.next(), quoted) {
-            (None, Some(_)) => return None,
-            (None, None) | (Some('\''), Some(_)) => break,
-            (Some(character), None) if character.is_whitespace() => break,
-            (Some('\\'), _) => value.extend(characters.next()),
-            (Some(character), _) => value.push(character),
-        }
-    }
-    Some((value, characters.as_str()))
 }
 
 fn decoded(value: &str) -> Result<String, String> {

@@ -7,8 +7,8 @@ use std::env;
 use std::io::Read as _;
 use std::path::PathBuf;
 
-use lockd_client::protocol::login::PREFIX;
-use percent_encoding::percent_decode_str;
+use lockd_client::connection_string::{ConnectionString, Form, Setting};
+use lockd_client::protocol::login;
 
 use crate::limits::PASSWORD_FILE_BYTES_MAX;
 
@@ -35,49 +35,50 @@ pub(super) fn missed_line(login: &str) -> Option<(PathBuf, usize)> {
 }
 
 fn missed_in(file: &str, login: &str) -> Option<usize> {
-    let user = user_without_password(login)?;
+    let login = ConnectionString::read(login)?;
+    let user = user_without_password(&login)?;
     let lines = file.lines().zip(1..);
     let lines = Vec::from_iter(lines.filter_map(|(text, number)| Some((parse(text)?, number))));
     let of = |user| lines.iter().filter(move |(line, _)| line.0[3] == user);
-    let is_replaced = |plain: &Line| of("*").any(|(line, _)| line.replaces(plain, login));
+    let is_replaced = |plain: &Line| of("*").any(|(line, _)| line.replaces(plain, &login));
     let mut plain = of(user.as_str());
-    let missed = plain.find(|(line, _)| line.may_match(login) && !is_replaced(line));
+    let missed = plain.find(|(line, _)| line.may_match(&login) && !is_replaced(line));
     missed.map(|(_, number)| *number)
 }
 
 impl Line {
     /// Returns whether this line serves a connection for which `plain` has the password.
-    fn replaces(&self, plain: &Line, login: &str) -> bool {
+    fn replaces(&self, plain: &Line, login: &ConnectionString<'_>) -> bool {
         let mut places = self.0[..3].iter().zip(&plain.0);
         places.all(|(own, other)| own == "*" || own == other)
             || (self.0[4] == plain.0[4] && self.may_match(login))
     }
 
     /// Returns `false` if the login is a URL for another database.
-    fn may_match(&self, login: &str) -> bool {
-        let path = login.split_once("://").and_then(|it| it.1.split_once('/'));
-        let database = path.and_then(|(_, path)| path.split('?').next());
-        let database = percent_decode_str(database.unwrap_or_default()).decode_utf8_lossy();
+    fn may_match(&self, login: &ConnectionString<'_>) -> bool {
+        let database = find(login, "dbname").filter(|_| matches!(login.form, Form::Url(_)));
+        let database = database.map(Setting::text).unwrap_or_default();
         database.is_empty() || self.0[2] == "*" || self.0[2] == database
     }
 }
 
 /// Returns the plain user of a login, unless the login has a password or is not for PostgreSQL.
-fn user_without_password(login: &str) -> Option<String> {
-    let scheme = login.split_once("://").map(|(scheme, _)| scheme);
-    let is_other = scheme.is_some_and(|it| it.contains("mysql") || it.contains("mariadb"));
-    if is_other || login.to_lowercase().contains("password=") {
+fn user_without_password(login: &ConnectionString<'_>) -> Option<String> {
+    let is_other = match login.form {
+        Form::Url(url) => url.scheme.contains("mysql") || url.scheme.contains("mariadb"),
+        Form::GoDsn(_) => true,
+        Form::Dotnet | Form::Keywords | Form::UserName => false,
+    };
+    if is_other || find(login, "password").is_some() {
         return None;
     }
-    let prefixed = &login[login.find(PREFIX)?..];
-    let ends: &[char] = match scheme {
-        Some(_) => &['@', ':', '&'],
-        None => &[' ', '\'', ';'],
-    };
-    let (name, rest) = prefixed.split_at(prefixed.find(ends).unwrap_or(prefixed.len()));
-    let (_, user) = lockd_client::protocol::login::split(name.as_bytes()).ok()?;
-    let user = percent_encoding::percent_decode(user).decode_utf8_lossy();
-    (!rest.starts_with(':')).then(|| user.into_owned())
+    let (_, user) = login::split(&find(login, "user")?.value).ok()?;
+    Some(String::from_utf8_lossy(user).into_owned())
+}
+
+fn find<'a>(login: &'a ConnectionString<'a>, key: &str) -> Option<&'a Setting<'a>> {
+    let mut settings = login.settings.iter();
+    settings.find(|setting| setting.key.eq_ignore_ascii_case(key))
 }
 
 fn parse(text: &str) -> Option<Line> {

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use percent_encoding::percent_decode_str;
+use lockd_client::connection_string::ConnectionString;
 
 /// A TCP port on this machine's loopback interface.
 #[derive(Clone, Copy, Debug)]
@@ -20,23 +20,23 @@ impl Loopback {
     /// Reads a value in any of the forms that `--login` accepts.
     pub(super) fn named_by(value: &str) -> Option<Loopback> {
         let (mut hosts, mut ports) = (Vec::new(), Vec::new());
-        let settings = settings(value.trim())?;
-        for (key, text) in &settings {
-            match &*key.replace([' ', '_'], "").to_ascii_lowercase() {
+        for setting in ConnectionString::read(value.trim())?.settings {
+            let text = setting.text();
+            match &*setting.key.replace([' ', '_'], "").to_ascii_lowercase() {
                 "host" | "hostaddr" | "server" | "servername" | "datasource" | "address"
                 | "addr" | "networkaddress" => {
-                    let (host, port) = split_port(text);
-                    hosts.extend((!host.is_empty()).then_some(host));
-                    ports.extend(port);
+                    let (host, port) = split_port(&text);
+                    hosts.extend((!host.is_empty()).then(|| host.to_owned()));
+                    ports.extend(port.map(str::to_owned));
                 }
-                "port" => ports.push(text.as_str()),
+                "port" => ports.push(text.into_owned()),
                 "socket" | "unixsocket" | "localsocket" | "socketpath" | "socketfactory" => {
                     return None;
                 }
                 _ => {}
             }
         }
-        let (&[host], &[port]) = (&hosts[..], &ports[..]) else {
+        let ([host], [port]) = (&hosts[..], &ports[..]) else {
             return None;
         };
         let ip = match host.eq_ignore_ascii_case("localhost") {
@@ -68,93 +68,6 @@ impl fmt::Display for Loopback {
             None => write!(f, "localhost:{}", self.port),
         }
     }
-}
-
-/// Splits a value into keys and their decoded texts. The address of a URL or DSN has the key
-/// `host`.
-fn settings(value: &str) -> Option<Vec<(&str, String)>> {
-    if let Some((_, rest)) = split_key(value) {
-        // A password for libpq may contain a semicolon.
-        let is_dotnet = (rest.split_once(';')).is_some_and(|(first, _)| !first.contains('='));
-        let dotnet = is_dotnet.then(|| keywords(value, Dialect::Dotnet));
-        dotnet.flatten().or_else(|| keywords(value, Dialect::Libpq))
-    } else if let Some((_, rest)) = value.rsplit_once("@tcp(") {
-        Some(vec![("host", rest.split_once(')')?.0.to_owned())])
-    } else {
-        in_url(value.split_once("://")?.1)
-    }
-}
-
-/// Reads the text after a URL's `://`.
-fn in_url(rest: &str) -> Option<Vec<(&str, String)>> {
-    let head = rest.split(['/', '?']).next()?;
-    let is_password = |text: &str| !text.bytes().all(|byte| byte.is_ascii_digit());
-    let rest = match head.rfind('@') {
-        Some(at) => &rest[at + 1..],
-        // Some drivers accept `/` and `?` in a password.
-        None if split_port(head).1.is_some_and(is_password) => rest.split_once('@')?.1,
-        None => rest,
-    };
-    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let parameters = query.split('&').filter_map(|it| it.split_once('='));
-    let all = parameters.chain([("host", location.split('/').next()?)]);
-    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-    Some(all.map(|(key, text)| (key, decode(text))).collect())
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum Dialect {
-    /// `host=db password='a\'b'`
-    Libpq,
-    /// `Host=db;Password='a''b'`
-    Dotnet,
-}
-
-fn keywords(mut rest: &str, dialect: Dialect) -> Option<Vec<(&str, String)>> {
-    let is_dotnet = dialect == Dialect::Dotnet;
-    let is_separator = |c: char| {
-        if is_dotnet {
-            c == ';'
-        } else {
-            c.is_whitespace()
-        }
-    };
-    let mut settings = Vec::new();
-    while !rest.chars().all(is_padding) {
-        let (key, after) = split_key(rest)?;
-        let first = after.chars().next();
-        let quote = first.filter(|c| *c == '\'' || (is_dotnet && *c == '"'));
-        let mut chars = after[usize::from(quote.is_some())..].chars();
-        let mut text = String::new();
-        while let Some(c) = chars.next() {
-            let is_escape = match dialect {
-                Dialect::Libpq => c == '\\',
-                Dialect::Dotnet => Some(c) == quote && chars.as_str().starts_with(c),
-            };
-            if is_escape {
-                text.push(chars.next()?);
-            } else if quote.map_or(is_separator(c), |quote| c == quote) {
-                break;
-            } else {
-                text.push(c);
-            }
-        }
-        settings.push((key, text.trim_end().to_owned()));
-        rest = chars.as_str();
-    }
-    Some(settings)
-}
-
-/// Splits `key = rest` into the key and the rest.
-fn split_key(text: &str) -> Option<(&str, &str)> {
-    let (key, rest) = text.split_once('=')?;
-    let key = key.trim_matches(is_padding);
-    let is_key = |c: char| c.is_ascii_alphanumeric() || " _-".contains(c);
-    key.chars().all(is_key).then_some((key, rest.trim_start()))
-}
-
-fn is_padding(c: char) -> bool {
-    c == ';' || c.is_whitespace()
 }
 
 /// Splits `host:port` or `[host]:port`. The port is optional, and so are the brackets without it.
