@@ -212,8 +212,15 @@ pub use lease::{GuardState, HeldLock};
 pub use lock::{LockBuilder, Wait, WantArg};
 /// The protocol crate, whose types appear in this crate's interface.
 pub use lockd_protocol as protocol;
-pub use lockd_protocol::client::{Change, Event, Holder, Metadata, Value};
-pub use lockd_protocol::{EventNumber, LockName, Mode, Token};
+pub use lockd_protocol::client::{
+    About, Age, Change, EndReason, Event, Holder, HolderSummary, InCircle, InvalidAbout, Labels,
+    LockDetail, LockSummary, MemberChange, Metadata, MetadataTooLong, NodeStanding, Quota,
+    ReconfigureRefusal, Refusal, Report, SessionSummary, Stale, Status, Value, WaiterSummary,
+};
+pub use lockd_protocol::ticket::{TicketText, Verifier};
+pub use lockd_protocol::{
+    CellId, CellMap, EventNumber, InvalidName, LockName, Millis, Mode, NodeId, SessionId, Token,
+};
 #[doc(inline)]
 pub use lockd_session::{Holders, Snapshot, Time, Update};
 pub use login::LoginError;

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use lockd::dev::DevCell;
-use lockd_client::protocol::NodeId;
-use lockd_client::protocol::client::{MemberChange, ReconfigureRefusal, Refusal};
 use lockd_client::protocol::limits::FRAME_BYTES_MAX;
 use lockd_client::{
     AcquireError, BreakError, Client, ClientConfig, ConnectError, ErrorKind, GuardState,
-    LostReason, ReconfigureError, Wait,
+    LostReason, MemberChange, NodeId, ReconfigureError, ReconfigureRefusal, Refusal, Wait,
 };
 use lockd_testbed::cell::in_process;
 
