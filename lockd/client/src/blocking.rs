@@ -142,19 +142,6 @@ impl Client {
         Segments(self.0.segments(name, count))
     }
 
-    /// Takes a lock from its holders, as an operator. See [`crate::Client::break_lock`].
-    ///
-    /// # Errors
-    /// [`BreakError`].
-    pub fn break_lock(
-        &self,
-        name: impl Into<NameArg>,
-        reason: &str,
-        at_once: bool,
-    ) -> Result<Broken, BreakError> {
-        self.wait(self.0.break_lock(name, reason, at_once))?
-    }
-
     /// Returns the holders and waiters of a lock. See [`crate::Client::who`].
     ///
     /// # Errors
@@ -163,6 +150,18 @@ impl Client {
         self.wait(self.0.who(name))?
     }
 
+    /// Closes the session, which releases its locks. See [`crate::Client::close`].
+    ///
+    /// # Errors
+    /// [`CannotBlock`]; the session is then closed when the last of its handles is dropped.
+    pub fn close(self) -> Result<(), CannotBlock> {
+        let client = self.0.clone();
+        self.wait(client.close())
+    }
+}
+
+/// # For operators
+impl Client {
     /// Returns all locks whose names begin with `prefix`. See [`crate::Client::locks`].
     ///
     /// # Errors
@@ -179,13 +178,17 @@ impl Client {
         self.wait(self.0.sessions())?
     }
 
-    /// Closes the session, which releases its locks. See [`crate::Client::close`].
+    /// Takes a lock from its holders, as an operator. See [`crate::Client::break_lock`].
     ///
     /// # Errors
-    /// [`CannotBlock`]; the session is then closed when the last of its handles is dropped.
-    pub fn close(self) -> Result<(), CannotBlock> {
-        let client = self.0.clone();
-        self.wait(client.close())
+    /// [`BreakError`].
+    pub fn break_lock(
+        &self,
+        name: impl Into<NameArg>,
+        reason: &str,
+        at_once: bool,
+    ) -> Result<Broken, BreakError> {
+        self.wait(self.0.break_lock(name, reason, at_once))?
     }
 }
 
@@ -299,7 +302,7 @@ impl LockGuard {
     /// # Errors
     /// [`CannotBlock`].
     pub fn wait_lost(&self) -> Result<LostReason, CannotBlock> {
-        wait(&self.0.session.shared, self.0.lost())
+        wait(&self.0.handle.session.shared, self.0.lost())
     }
 
     /// Waits up to `within` for the loss of the lock. Returns `None` if the lock is still held.
@@ -307,7 +310,7 @@ impl LockGuard {
     /// # Errors
     /// [`CannotBlock`].
     pub fn wait_lost_timeout(&self, within: Duration) -> Result<Option<LostReason>, CannotBlock> {
-        let shared = &self.0.session.shared;
+        let shared = &self.0.handle.session.shared;
         wait(shared, shared.clock.timeout(within, self.0.lost()))
     }
 
@@ -316,7 +319,7 @@ impl LockGuard {
     /// # Errors
     /// [`DowngradeError`], which contains the unchanged guard.
     pub fn downgrade(self) -> Result<LockGuard, DowngradeError> {
-        let session = Arc::clone(&self.0.session);
+        let session = Arc::clone(&self.0.handle.session);
         match can_wait(&session.shared) {
             Ok(runtime) => runtime.block_on(self.0.downgrade()).map(LockGuard),
             Err(problem) => Err(DowngradeError {
@@ -332,7 +335,7 @@ impl LockGuard {
     /// [`ReleaseError`]; with [`ReleaseError::CannotBlock`] the lock is still released, but the
     /// call does not wait for the confirmation.
     pub fn release(self) -> Result<ReleaseOutcome, ReleaseError> {
-        let session = Arc::clone(&self.0.session);
+        let session = Arc::clone(&self.0.handle.session);
         wait(&session.shared, self.0.release())?
     }
 }

@@ -124,6 +124,7 @@
 // - `task` owns the sessions and watches, and runs where `background` puts it. Guards read their
 //   `lease` without blocking. All timers use the client's `clock`.
 // - `check` validates requests, and `trace` has the spans.
+// - `connection_string` is the lexer behind `login`. lockd's own programs use it too.
 
 #![warn(missing_docs)]
 // Without the test kit, the enums for clock, network and executor have one variant each.
@@ -144,6 +145,8 @@ mod check;
 mod client;
 mod clock;
 mod config;
+#[doc(hidden)]
+pub mod connection_string;
 #[cfg_attr(
     not(any(feature = "ring", feature = "aws-lc-rs")),
     path = "crypto/absent.rs"
@@ -170,7 +173,6 @@ mod node_access;
 mod node_reader;
 mod owners;
 mod pause;
-mod query;
 mod routes;
 mod runs;
 mod session_builder;
@@ -183,6 +185,9 @@ pub mod test_kit;
 mod trace;
 mod transport;
 mod watch;
+
+// This module comes last, because rustdoc lists the methods of `Client` in the order of modules.
+mod operator;
 
 pub use ask::Page;
 pub use awaited::NotAcquired;
@@ -207,8 +212,15 @@ pub use lease::{GuardState, HeldLock};
 pub use lock::{LockBuilder, Wait, WantArg};
 /// The protocol crate, whose types appear in this crate's interface.
 pub use lockd_protocol as protocol;
-pub use lockd_protocol::client::{Change, Event, Holder, Metadata, Value};
-pub use lockd_protocol::{EventNumber, LockName, Mode, Token};
+pub use lockd_protocol::client::{
+    About, Age, Change, EndReason, Event, Holder, HolderSummary, InCircle, InvalidAbout, Labels,
+    LockDetail, LockSummary, MemberChange, Metadata, MetadataTooLong, NodeStanding, Quota,
+    ReconfigureRefusal, Refusal, Report, SessionSummary, Stale, Status, Value, WaiterSummary,
+};
+pub use lockd_protocol::ticket::{TicketText, Verifier};
+pub use lockd_protocol::{
+    CellId, CellMap, EventNumber, InvalidName, LockName, Millis, Mode, NodeId, SessionId, Token,
+};
 #[doc(inline)]
 pub use lockd_session::{Holders, Snapshot, Time, Update};
 pub use login::LoginError;
