@@ -2,7 +2,8 @@
 //!
 //! The search is breadth first. Each step is a *flight*: one or more actions that the client sends
 //! without waiting, in one of four framings. Within a flight, it tries the handover and a cancel
-//! request before each statement message that the server receives, including the gateway's own.
+//! request before each statement message that the server receives, including the gateway's own. It
+//! also tries a cancel request during each admission.
 //!
 //! The server is the one of `conversations`, which knows the tickets that count by the manual's
 //! rules. Together with `world` it checks that:
@@ -12,7 +13,7 @@
 //! 3. an idle holder with a table lock has its pins, so that a successor can end it;
 //! 4. the relay never gets stuck, or fails its own `audit`;
 //! 5. a session that ends while its input is held forwards none of it, and reports the reason;
-//! 6. no statement that was reported as refused takes effect;
+//! 6. no write that was reported as refused or cancelled runs or commits;
 //! 7. a ticket for the session closes the connection, and no write behind it runs;
 //! 8. a `BEGIN` and a ticket that the relay has answered itself reach the server before any write,
 //!    and nothing commits if one of them fails there.

@@ -30,6 +30,8 @@ pub(crate) struct Model {
     pub(crate) refusals: Vec<Refusal>,
     /// The committed rows, in the order of their commits.
     pub(crate) rows: Vec<Row>,
+    /// The number of rows that were written, whether or not they were committed.
+    pub(crate) written: usize,
     /// Whether the server has received messages of a unit, and not yet its end.
     pub(crate) has_half_unit: bool,
     /// Makes the next request fail, as a cancel request or a timeout would.
@@ -496,6 +498,7 @@ impl Model {
     fn write(&mut self, rows: usize) {
         assert_eq!(self.announced, None, "a write runs without its ticket");
         self.assert_pinned("runs");
+        self.written += rows;
         self.transaction.has_snapshot = true;
         let level = &mut self.transaction.level;
         (level.rows, level.used) = (level.rows + rows, level.tickets.len());

@@ -327,6 +327,15 @@ const STALLED: Instance = Instance {
 pub(super) const STALLS: &[Instance] = &[
     STALLED,
     Instance {
+        name: "stalls behind a Query",
+        actions: &[BEGIN, WRITE, COMMIT],
+        alone: &[Queries],
+        in_pairs: &[Queries],
+        depth: 2,
+        superseded: None,
+        ..STALLED
+    },
+    Instance {
         name: "stalls of a held opening",
         opening: OPENED.opening,
         actions: &[SetConfig("a"), WRITE, COMMIT, Pause],

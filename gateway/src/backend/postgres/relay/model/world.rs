@@ -23,7 +23,7 @@ pub(super) struct World<'a> {
     relay: Relay,
     server: Model,
     is_closed: bool,
-    /// Whether rows have been committed in the unit that the server has not ended yet.
+    /// Whether rows have been committed in a unit whose end has not reached the relay.
     has_unit_committed: bool,
 }
 
@@ -126,6 +126,7 @@ impl<'a> World<'a> {
             _ => assert_eq!(self.relay.up.push(first), first.len()),
         }
         self.settle(later, choices, &mut outcome);
+        self.check_not_run(&outcome);
         if outcome.is_given_up {
             return outcome;
         }
@@ -171,13 +172,22 @@ impl<'a> World<'a> {
                     later = &[];
                 }
                 Phase::Asking(request) => {
-                    let answer = self.answer(request.clone(), choices);
+                    let answer = match request {
+                        Request::Admit(_) if self.cancels(choices, outcome) => {
+                            self.relay.cancel();
+                            Answer::Admitted(Vec::new(), None)
+                        }
+                        _ => self.answer(request.clone(), choices),
+                    };
                     self.announce(&answer, &to_server);
                     self.relay.answer(answer);
                     outcome.has_begun = true;
                 }
                 _ if to_server.is_empty() => break,
-                _ => self.serve(&mut to_server, choices, outcome),
+                _ => {
+                    self.serve(&mut to_server, choices, outcome);
+                    while self.deliver() {}
+                }
             }
         }
         while let Some((kind, body)) = take_message(&mut to_client) {
@@ -208,7 +218,7 @@ impl<'a> World<'a> {
     }
 
     /// Holds the relay's input while the server answers the messages that were `sent` before. The
-    /// shell may give up before each of those answers, and after the last.
+    /// shell may give up before each message of those answers, and after the last.
     fn hold(&mut self, sent: &mut Vec<u8>, choices: &mut Choices, outcome: &mut Outcome) {
         (outcome.was_held, outcome.has_begun) = (true, true);
         while !self.is_closed {
@@ -219,8 +229,11 @@ impl<'a> World<'a> {
                     self.relay.answer(answer);
                 }
                 _ if choices.happens("give up") => return self.give_up(choices, outcome),
-                _ if sent.is_empty() => return,
-                _ => self.serve(sent, choices, outcome),
+                _ if sent.is_empty() && self.server.output.is_empty() => return,
+                _ => {
+                    self.serve(sent, choices, outcome);
+                    self.deliver();
+                }
             }
             self.relay.advance();
         }
@@ -241,7 +254,8 @@ impl<'a> World<'a> {
     /// Lets the server handle the input that was `sent` before the session ended, and compares the
     /// effect with the session's last error.
     fn check_last_answer(&mut self, sent: &[u8], outcome: &Outcome) {
-        let was_answered = sent.is_empty() && !self.server.has_half_unit;
+        let was_answered =
+            sent.is_empty() && self.server.output.is_empty() && !self.server.has_half_unit;
         self.server.receive(sent);
         match outcome.answers.last().map(String::as_str) {
             Some("EFN004" | "E57014") => assert!(
@@ -257,6 +271,30 @@ impl<'a> World<'a> {
         }
     }
 
+    /// Checks that `57014` and `FN004` hide no write, not even an uncommitted one: the client must
+    /// have the answer to each write that the server has run.
+    fn check_not_run(&mut self, outcome: &Outcome) {
+        let written = std::mem::take(&mut self.server.written);
+        let is_write = |it: &&String| matches!(it.as_str(), "CINSERT 0 1" | "CCALL" | "CDO");
+        let is_denied = outcome.has("E57014") || outcome.has("EFN004");
+        // A backend that is ended loses the answers that it has not flushed.
+        if is_denied && (outcome.is_given_up || !self.is_closed) {
+            let answered = outcome.answers.iter().filter(is_write).count();
+            assert_eq!(
+                written, answered,
+                "a write that was reported as not run has run"
+            );
+        }
+    }
+
+    /// Decides whether the flight's only cancel request arrives at this moment.
+    fn cancels(&self, choices: &mut Choices, outcome: &mut Outcome) -> bool {
+        let cancels =
+            self.instance.has_cancels && !outcome.is_cancelled && choices.happens("cancel");
+        outcome.is_cancelled |= cancels;
+        cancels
+    }
+
     /// Lets the server handle messages until it sends something.
     fn serve(&mut self, input: &mut Vec<u8>, choices: &mut Choices, outcome: &mut Outcome) {
         while self.server.output.is_empty()
@@ -270,9 +308,7 @@ impl<'a> World<'a> {
                 if self.is_closed {
                     return;
                 }
-                let may_cancel = self.instance.has_cancels && !outcome.is_cancelled;
-                self.server.is_interrupted = may_cancel && choices.happens("cancel");
-                outcome.is_cancelled |= self.server.is_interrupted;
+                self.server.is_interrupted = self.cancels(choices, outcome);
                 outcome.has_begun = true;
             }
             self.server.receive(&message(kind, &body));
@@ -281,10 +317,18 @@ impl<'a> World<'a> {
                 self.check_commit(&row.tickets);
                 (outcome.has_committed, self.has_unit_committed) = (true, true);
             }
-            self.has_unit_committed &= self.server.has_half_unit;
         }
-        let output = std::mem::take(&mut self.server.output);
-        assert_eq!(self.relay.down.push(&output), output.len());
+    }
+
+    /// Passes the server's next message to the relay. Returns `false` if there is none.
+    fn deliver(&mut self) -> bool {
+        let Some((kind, body)) = take_message(&mut self.server.output) else {
+            return false;
+        };
+        let answer = message(kind, &body);
+        assert_eq!(self.relay.down.push(&answer), answer.len());
+        self.has_unit_committed &= kind != b'Z';
+        true
     }
 
     /// Admits the successor, which ends a backend that has the old ticket's pin or registration.
