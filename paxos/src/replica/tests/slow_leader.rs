@@ -1,5 +1,5 @@
-//! Tests of a follower whose slow leader, node 2, asks it to take over. The simulator tests whole
-//! cells.
+//! Tests of a slow leader's request to take over: which follower gets it, and how a follower of
+//! node 2 reacts. The simulator tests whole cells.
 
 use super::*;
 use crate::message::{Pong, Slowness, TakeOver};
@@ -17,32 +17,64 @@ fn request(round: u64, cause: Slowness) -> Body {
     Body::TakeOver(TakeOver { ballot, cause })
 }
 
+/// Delivers a peer's answer if a ping was due `delay_ms` ago, and returns the messages sent in
+/// response. Pings are due every 100 ms.
+fn answer_ping(
+    replica: &mut Replica,
+    from: u64,
+    delay_ms: u64,
+    can_vote: bool,
+) -> Vec<(u64, Body)> {
+    let sent_ms = (replica.core.now.0 / MS).checked_sub(delay_ms);
+    let Some(sent_ms) = sent_ms.filter(|sent| sent % 100 == 0) else {
+        return Vec::new();
+    };
+    let pong = Pong {
+        round: sent_ms * MS,
+        promised: ballot(2),
+        accepted: ballot(2),
+        end: Slot(3),
+        happy: true,
+        can_vote,
+    };
+    gets_from(replica, from, Epoch::FIRST, Body::Pong(pong))
+}
+
 /// Asks a follower to compare itself, and returns whether it campaigns. The leader and node 3
 /// answer its pings after the given times. The leader's heartbeats have the ballot of `round`.
 fn campaigns(mut replica: Replica, answer_ms: [u64; 2], can_vote: bool, round: u64) -> bool {
-    let (began, round_trip_micros) = (replica.core.now.0, 400 * MS);
+    let round_trip_micros = 400 * MS;
     gets(
         &mut replica,
         request(2, Slowness::Link { round_trip_micros }),
     );
-    for now in 1..=1_000_u64 {
+    for _ in 0..1_000 {
         tick(&mut replica, MS);
         gets(&mut replica, heartbeat(round));
         for (from, delay) in [2, 3].into_iter().zip(answer_ms) {
-            if let Some(sent) = now.checked_sub(delay).filter(|sent| sent % 100 == 0) {
-                let pong = Pong {
-                    round: began + sent * MS,
-                    promised: ballot(2),
-                    accepted: ballot(2),
-                    end: Slot(3),
-                    happy: true,
-                    can_vote,
-                };
-                gets_from(&mut replica, from, Epoch::FIRST, Body::Pong(pong));
-            }
+            answer_ping(&mut replica, from, delay, can_vote);
         }
     }
     replica.status().promised.node == OWN
+}
+
+#[test]
+fn congested_leader_asks_only_the_follower_that_was_nearest_before() {
+    let (mut replica, mut asked) = (leading(Vec::new()), Vec::new());
+    for (duration_ms, answer_ms) in [(1_000, [80, 1]), (5_000, [400, 450])] {
+        for _ in 0..duration_ms {
+            tick(&mut replica, MS);
+            for (from, delay) in [2, 3].into_iter().zip(answer_ms) {
+                accept(&mut replica, from, Slot(1));
+                let said = answer_ping(&mut replica, from, delay, true).into_iter();
+                asked.extend(
+                    said.filter_map(|(to, it)| matches!(it, Body::TakeOver(_)).then_some(to)),
+                );
+            }
+        }
+    }
+    asked.dedup();
+    assert_eq!(asked, [3]);
 }
 
 #[test]
