@@ -1,7 +1,7 @@
 //! Commands that get their lock, or the record of their run, when their lease is nearly spent.
 //!
-//! A command is frozen while the cell's answer reaches its socket. It resumes in the last third of
-//! its lease, and the node is frozen then, so that no renewal succeeds.
+//! A command is frozen while the cell's answer reaches its socket. It resumes late in its lease,
+//! and the node is frozen then, so that no renewal succeeds.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,13 @@ use crate::nodes::Nodes;
 
 const TTL: Duration = Duration::from_secs(12);
 
+/// The age of a lease under which a job would be signalled soon, but not at once: 57 % of the TTL.
+/// A stall of the machine only makes the lease older, and the job must wait then too.
+const WITHIN_MARGIN: Duration = Duration::from_millis(6_840);
+
+/// The age of a lease under which a job would be signalled at once: two thirds of the TTL.
+const PAST_MARGIN: Duration = Duration::from_secs(8);
+
 fn start(config: &Path, words: &str) -> Process {
     let mut command = with_config(config, &Vec::from_iter(words.split(' ')));
     command.arg(format!("--ttl={}s", TTL.as_secs()));
@@ -26,10 +33,10 @@ fn start(config: &Path, words: &str) -> Process {
     Process::start(command)
 }
 
-/// Freezes the node, and resumes the frozen commands when two thirds of their TTL have passed.
-fn spend_leases(nodes: &Nodes, commands: &[Process]) {
+/// Freezes the node, and resumes the frozen commands when their leases have at least this age.
+fn spend_leases(nodes: &Nodes, commands: &[Process], age: Duration) {
     kill_process(pid(nodes.pid(1)), Signal::STOP).unwrap();
-    sleep(TTL * 2 / 3);
+    sleep(age);
     commands.iter().for_each(|it| it.signal(Signal::CONT));
 }
 
@@ -57,7 +64,7 @@ fn expect_end(command: Process, code: i32, output: &str) -> String {
 }
 
 /// Starts a standby for each set of flags, and grants all of them a lock with a spent lease.
-fn late_grants<const N: usize>(nodes: &Nodes, flags: [&str; N]) -> [Process; N] {
+fn late_grants<const N: usize>(nodes: &Nodes, flags: [&str; N], age: Duration) -> [Process; N] {
     let config = &nodes.layout.clients[0];
     let mut holder = with_config(config, &["lock", "a", "--ttl=5m", "--wait=1m"]);
     holder.args(["--", "sh", "-c", "echo ran; cat"]);
@@ -73,14 +80,14 @@ fn late_grants<const N: usize>(nodes: &Nodes, flags: [&str; N]) -> [Process; N] 
     });
     standbys.iter().for_each(|it| it.signal(Signal::STOP));
     expect_end(holder, 0, "");
-    spend_leases(nodes, &standbys);
+    spend_leases(nodes, &standbys, age);
     standbys
 }
 
 #[test]
 fn a_standby_starts_its_job_after_the_next_renewal() {
     let nodes = Nodes::started_with(1);
-    let [mut standby] = late_grants(&nodes, ["--wait=10m"]);
+    let [mut standby] = late_grants(&nodes, ["--wait=10m"], PAST_MARGIN);
     await_delay(&mut standby);
     end_outage(&nodes);
     expect_end(standby, 0, "ran\n");
@@ -90,7 +97,8 @@ fn a_standby_starts_its_job_after_the_next_renewal() {
 fn no_job_starts_while_the_renewal_is_missing() {
     let nodes = Nodes::started_with(1);
     let flags = ["", "--wait=10s", "--wait=10m", "--wait=10m"];
-    let [unlimited, limited, mut interrupted, mut patient] = late_grants(&nodes, flags);
+    let [unlimited, limited, mut interrupted, mut patient] =
+        late_grants(&nodes, flags, WITHIN_MARGIN);
     await_delay(&mut interrupted);
     interrupted.signal(Signal::TERM);
     expect_end(interrupted, 143, "");
@@ -150,9 +158,9 @@ impl Stepped {
         self.line().step();
     }
 
-    fn spend_lease(&self, command: &Process) {
+    fn spend_lease(&self, command: &Process, age: Duration) {
         self.line().open();
-        spend_leases(&self.nodes, std::slice::from_ref(command));
+        spend_leases(&self.nodes, std::slice::from_ref(command), age);
     }
 }
 
@@ -162,8 +170,8 @@ fn a_lease_that_ends_before_the_run_is_recorded_keeps_the_tick() {
     let command = cell.start_until("who", "job");
     // The holder reads the job's record once more.
     cell.step(&command);
-    cell.spend_lease(&command);
-    sleep(TTL / 3);
+    cell.spend_lease(&command, WITHIN_MARGIN);
+    sleep(TTL.saturating_sub(WITHIN_MARGIN));
     end_outage(&cell.nodes);
     expect_end(command, 0, "ran\n");
 }
@@ -174,7 +182,7 @@ fn a_recorded_run_starts_after_the_next_renewal() {
     // A stall of the machine can end the lease, so the trial may need repeating.
     let has_run = ["first", "second", "third"].into_iter().any(|job| {
         let mut command = cell.start_until("runs", job);
-        cell.spend_lease(&command);
+        cell.spend_lease(&command, PAST_MARGIN);
         await_delay(&mut command);
         end_outage(&cell.nodes);
         let said = Said::of(command.wait());
