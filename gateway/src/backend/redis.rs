@@ -24,7 +24,7 @@
 //! | `gains`, `persistence` | widen no user's rights, and save the users |
 //! | `replay` | keep the append-only file replayable |
 //! | [`check`], `report`, `support`, `monitor` | find ways around the fence |
-//! | `nodes`, `sentinel` | find the primary and its replicas |
+//! | `primary`, `nodes`, `sentinel` | find the primary and its replicas |
 //! | [`link`], `pipeline`, `administrator`, `resp` | the gateway's own connections |
 
 use std::sync::Arc;
@@ -33,10 +33,10 @@ use tokio::time::Instant;
 
 pub use self::fence::admin;
 use self::fence::admin::Admin;
-use self::fence::monitor::{Monitor, Unserved};
-pub(crate) use self::fence::nodes;
+pub(crate) use self::fence::primary;
 use self::fence::session::{Session, Writer};
 use self::fence::steps::{Admitting, Registering};
+use self::monitor::{Monitor, Unserved};
 use self::relay::Relay;
 use self::relay::intercept::Filter;
 pub(crate) use self::setup::support;
@@ -60,6 +60,7 @@ use crate::telemetry::{Client, LockFence, Selection, Telemetry, Who};
 mod fence;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
+mod monitor;
 mod relay;
 mod setup;
 mod wire;

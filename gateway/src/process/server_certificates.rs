@@ -144,7 +144,8 @@ async fn hosts(config: &Config) -> Vec<Host> {
         Upstream::Redis(it)
             if it.tls >= UpstreamTls::VerifyCa || (it.tls_is_default && it.uses_sentinel()) =>
         {
-            let nodes = Box::pin(redis::nodes::listed(it)).await.unwrap_or_default();
+            let nodes = Box::pin(redis::primary::listed_nodes(it)).await;
+            let nodes = nodes.unwrap_or_default();
             let nodes = nodes.iter().take(HOSTS_MAX).map(|it| (it, Role::Redis));
             let sentinels = it.sentinel.iter().flat_map(|it| &it.endpoints);
             for (endpoint, role) in nodes.chain(sentinels.map(|it| (it, Role::Sentinel))) {

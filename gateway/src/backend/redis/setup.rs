@@ -1,13 +1,15 @@
 //! `gateway install`, `check` and `uninstall` for Redis.
 
-pub(super) mod administrator;
+mod administrator;
 pub mod check;
+mod data;
 mod gains;
 pub mod install;
+mod nodes;
 mod persistence;
-pub(super) mod preflight;
-pub(super) mod replay;
+mod preflight;
+mod replay;
 pub(super) mod report;
-pub(super) mod saved_users;
+mod saved_users;
 pub(crate) mod support;
 pub mod uninstall;

@@ -1,7 +1,7 @@
 //! Compares `--admin` with the nodes of a Redis deployment, which only Sentinel may know.
 
 use super::require_one_of;
-use crate::backend::redis::{nodes, support};
+use crate::backend::redis::{primary, support};
 use crate::config::RedisConfig;
 use crate::net::tasks::Runtime;
 use crate::net::upstream::{CallError, InstallError};
@@ -9,7 +9,7 @@ use crate::net::upstream::{CallError, InstallError};
 /// Fails unless the URL names one of the nodes, or one of their Sentinels.
 pub(super) fn require_node(url: &str, config: &RedisConfig) -> Result<(), InstallError> {
     let runtime = Runtime::new().map_err(CallError::from)?;
-    let nodes = runtime.block_on(nodes::listed(config))?;
+    let nodes = runtime.block_on(primary::listed_nodes(config))?;
     let sentinels = config.sentinel.iter().flat_map(|it| it.endpoints.clone());
     let servers = nodes.into_iter().chain(sentinels);
     let servers: Vec<_> = servers.map(|it| (it.host, it.port)).collect();

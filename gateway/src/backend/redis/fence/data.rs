@@ -14,7 +14,6 @@
 //! | `admitting` | raises marks and writes watch keys |
 //! | `full` | replaces transactions by scripts while the server is out of memory |
 //! | `table` | finds the keys that a command writes |
-//! | `setup` | `install`, `check` and `uninstall` |
 
 use lockd_protocol::types::LockName;
 
@@ -23,7 +22,6 @@ use crate::fence::set::VerifiedTicket;
 
 pub(crate) mod admitting;
 pub(crate) mod full;
-pub(crate) mod setup;
 pub(crate) mod table;
 
 /// The prefix of each watch key's name. The braces put these keys in the same cluster slot as the

@@ -5,13 +5,13 @@
 //! user's rights, for every command that this server has.
 
 use super::gains::{Gains, Rights};
+use super::nodes::{Node, Nodes};
 use super::persistence::UserFile;
 use super::report::Report;
 use super::saved_users::{self, Before};
-use super::{install, replay, support};
+use super::{data, install, replay, support};
 use crate::backend::redis::fence::acl::{self, REGISTRATION};
-use crate::backend::redis::fence::data;
-use crate::backend::redis::fence::nodes::{self, Node, Nodes};
+use crate::backend::redis::fence::primary;
 use crate::backend::redis::fence::profile::{self, Profile};
 use crate::backend::redis::fence::seal_user::{SEAL_USER, installed_rules};
 use crate::backend::redis::fence::state::{OTHER_RULES, OTHER_RULES_REMEDY};
@@ -33,7 +33,7 @@ const INSTALL: &str = "run `gateway install`";
 /// # Errors
 /// [`CallError`] if the server cannot be asked.
 pub async fn check(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
-    let at_primary = nodes::primary(config).await?;
+    let at_primary = primary::locate(config).await?;
     let primary = one_server(&at_primary).await?;
     let mut findings = primary.findings;
     if !config.is_in_data() && primary.profile.is_some() && !primary.is_inconclusive {
@@ -51,7 +51,7 @@ pub async fn check(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
 /// # Errors
 /// [`CallError`] if the server cannot be asked, or refuses the gateway's login or commands.
 pub(crate) async fn recheck(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
-    let report = one_server(&nodes::primary(config).await?).await?;
+    let report = one_server(&primary::locate(config).await?).await?;
     Ok(report.if_conclusive()?.findings)
 }
 
@@ -149,7 +149,7 @@ pub(crate) async fn one_server(config: &RedisConfig) -> Outcome<Report> {
     let (finding, is_inconclusive) = match Link::own(config).await {
         Ok(mut link) => return over(&mut link, config).await,
         Err(CallError::Unsupported(what)) if config.is_in_data() => {
-            (Finding::problem(what, data::setup::RIGHTS), true)
+            (Finding::problem(what, data::RIGHTS), true)
         }
         Err(CallError::NotInstalled { reason, .. }) => (
             unauthenticated(config, &reason).await,
@@ -167,7 +167,7 @@ pub(crate) async fn one_server(config: &RedisConfig) -> Outcome<Report> {
 /// Checks the fence on the server that a connection has reached.
 pub(crate) async fn over(link: &mut Link, config: &RedisConfig) -> Outcome<Report> {
     if config.is_in_data() {
-        return data::setup::check(link, config).await;
+        return data::check(link, config).await;
     }
     let report = Report {
         run_id: link.run_id.clone(),

@@ -2,14 +2,14 @@
 //! checks have passed.
 
 use super::administrator::{NodeStep, SetupError};
+use super::nodes::{Node, Nodes};
 use super::replay::{Replay, Rights};
-use super::{persistence, preflight, saved_users, support};
+use super::{data, persistence, preflight, saved_users, support};
 use crate::backend::redis::fence::acl::{restricted, serves_everybody};
 use crate::backend::redis::fence::hash::Connected;
-use crate::backend::redis::fence::nodes::{Node, Nodes};
 use crate::backend::redis::fence::profile::Profile;
 use crate::backend::redis::fence::seal_user::note_rules;
-use crate::backend::redis::fence::{data, history, rule_change};
+use crate::backend::redis::fence::{history, rule_change};
 use crate::backend::redis::wire::link::{Batch, Link, fact, refused};
 use crate::backend::redis::wire::resp::Value;
 use crate::config::RedisConfig;
@@ -92,7 +92,7 @@ fn set_user(name: &str) -> Vec<String> {
 #[must_use]
 pub fn text(config: &RedisConfig) -> String {
     if config.is_in_data() {
-        return data::setup::installation(config).join(" ") + "\n";
+        return data::installation(config).join(" ") + "\n";
     }
     let mut commands = commands_for(config, &Profile::default());
     put_last(&mut commands, "default");
@@ -125,7 +125,7 @@ pub fn install<'a>(
 
 async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, SetupError> {
     if config.is_in_data() {
-        return Ok(data::setup::install(config, admin).await?);
+        return Ok(data::install(config, admin).await?);
     }
     let mut plans = Vec::new();
     for node in Nodes::reach(config, admin).await?.all(config)? {

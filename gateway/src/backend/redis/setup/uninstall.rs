@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::administrator::SetupError;
+use super::data;
+use super::nodes::Nodes;
 use super::persistence::{self, UserFile};
 use super::replay::{Replay, Rights};
 use super::saved_users::{Before, KEPT, Users};
 use crate::backend::redis::fence::acl::{REGISTRATION, restricted};
-use crate::backend::redis::fence::data;
-use crate::backend::redis::fence::nodes::Nodes;
 use crate::backend::redis::fence::seal_user::SEAL_USER;
 use crate::backend::redis::wire::link::{Batch, CONNECTION_NAME, Link, fact, refused};
 use crate::config::RedisConfig;
@@ -32,7 +32,7 @@ pub async fn uninstall(
 
 async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, SetupError> {
     if config.is_in_data() {
-        return Ok(data::setup::uninstall(config, admin).await?);
+        return Ok(data::uninstall(config, admin).await?);
     }
     let admin = admin.ok_or(InstallError::NoAdministrator)?;
     let mut left = Vec::new();

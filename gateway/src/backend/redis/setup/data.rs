@@ -1,15 +1,15 @@
 //! `install`, `check` and `uninstall` for the fence that lives in Redis's data. Its only state is
 //! in keys, which Redis replicates, so all three need only the primary.
 
-use super::table::Table;
-use super::{OTHER_FENCE, SEAL, WATCH_PREFIX};
-use crate::backend::redis::fence::nodes;
+use super::administrator::connect_by_url;
+use super::replay::Replay;
+use super::report::Report;
+use super::{preflight, support};
+use crate::backend::redis::fence::data::table::Table;
+use crate::backend::redis::fence::data::{OTHER_FENCE, SEAL, WATCH_PREFIX};
+use crate::backend::redis::fence::primary;
 use crate::backend::redis::fence::profile::Profile;
 use crate::backend::redis::fence::state::{OTHER_RULES, OTHER_RULES_REMEDY};
-use crate::backend::redis::setup::administrator::connect_by_url;
-use crate::backend::redis::setup::replay::Replay;
-use crate::backend::redis::setup::report::Report;
-use crate::backend::redis::setup::{preflight, support};
 use crate::backend::redis::wire::commands;
 use crate::backend::redis::wire::link::{Batch, Link, field, refused};
 use crate::backend::redis::wire::resp::{Malformed, Value};
@@ -23,7 +23,7 @@ pub(crate) async fn install(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
-    let primary = nodes::primary(config).await?;
+    let primary = primary::locate(config).await?;
     let mut own = Link::own(&primary).await?;
     preflight::require(obstacle(&mut own, config).await?)?;
     let mut link = connect_by_url(&primary, admin).await?;
@@ -41,7 +41,7 @@ pub(crate) async fn uninstall(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
-    let mut link = connect_by_url(&nodes::primary(config).await?, admin).await?;
+    let mut link = connect_by_url(&primary::locate(config).await?, admin).await?;
     preflight::require(other_fence(&mut link).await?)?;
     link.ask(&["UNLINK", FENCE_KEY]).await?;
     let (pattern, mut cursor) = (format!("{WATCH_PREFIX}*"), "0".to_owned());
