@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::Gateway;
 use super::fence::admin::OTHER_SERVER;
+use super::fence::hash::Connected;
 use super::fence::{acl, history};
 use super::setup::check;
 use super::setup::report::Report;
@@ -192,11 +193,16 @@ async fn identify_without_password(gateway: &Gateway) -> Result<(Stream, String)
 
 /// Checks the fence over a new connection, or over an open one if the server refuses that.
 async fn run_check(gateway: &Gateway) -> Result<Report, Unserved> {
+    let config = &gateway.admin.config;
+    let over_open = async move |c: &mut Connected| {
+        let report = Box::pin(check::over(&mut c.link, config)).await?;
+        report.if_conclusive()
+    };
     let checking = async {
-        let report = check::one_server(&gateway.admin.config).await;
+        let report = check::one_server(config).await;
         match report.and_then(Report::if_conclusive) {
             Ok(report) => Ok(report),
-            Err(error) => gateway.admin.check().await.map_err(|_| error),
+            Err(error) => gateway.admin.read(over_open).await.map_err(|_| error),
         }
     };
     let report = timeout(FENCE_LOOK_TIMEOUT, Box::pin(checking)).await;

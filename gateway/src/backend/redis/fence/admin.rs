@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use super::batches::{self, Job, Reply};
 use super::data::admitting;
 pub use super::hash::LockMark;
-use super::hash::{Connected, Page, Registration, locks};
+use super::hash::{Connected, Registration, locks};
 use super::history;
 use super::mark::Mark;
 use super::profile::Profile;
@@ -20,8 +20,6 @@ use super::state::State;
 use super::sweeping::{self, STEP_MARKS, Step};
 use crate::admission::batch::{self, Batching, Queue};
 use crate::admission::sweep::Marks;
-use crate::backend::redis::setup::check;
-use crate::backend::redis::setup::report::Report;
 use crate::backend::redis::wire::link::{Link, is_temporary};
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
@@ -66,65 +64,6 @@ pub struct Admin {
     pub(crate) telemetry: Arc<Telemetry>,
 }
 
-/// A call to the fence. Each is idempotent.
-#[derive(Clone, Copy)]
-enum Request<'a> {
-    Look(&'a [&'a LockName]),
-    Confirm(Option<&'a str>),
-    Admit {
-        new: Option<&'a Registration>,
-        earlier: Option<&'a Registration>,
-        set: &'a TicketSet,
-    },
-    /// Admits a set of tickets to the fence that lives in Redis's data. The second field lists the
-    /// tickets that the lock service has just confirmed.
-    AdmitToData(&'a TicketSet, &'a [VerifiedTicket]),
-    /// Reads the fence's current era.
-    Era,
-    Release(&'a Registration),
-    Forget(&'a Registration),
-    BeginEra,
-    SetHorizon(Era, Token),
-    Seed(Era, &'a VerifiedTicket),
-    Batch(&'a [Job]),
-    Sweep(Step<'a>),
-    Page(u64),
-    Marks(usize),
-    Highest,
-    /// Runs the periodic check of the fence.
-    Check,
-    /// Runs one command that does not touch the fence.
-    Command(&'a [&'a str]),
-}
-
-impl<'a> Request<'a> {
-    /// Returns the run ID of the server process that a request for one session must reach.
-    fn run_id(self) -> Option<&'a str> {
-        match self {
-            Request::Confirm(run_id) => run_id,
-            Request::Admit { new, .. } => new.map(|new| new.run_id.as_str()),
-            Request::Release(of) | Request::Forget(of) => Some(&of.run_id),
-            Request::Batch(jobs) => jobs.first()?.run_id(),
-            _ => None,
-        }
-    }
-}
-
-/// The result of a [`Request`].
-enum Answer {
-    State(State),
-    Admitted(Admitted),
-    AdmittedToData(Admitted, Option<Era>),
-    Done,
-    Era(Era),
-    Replies(Vec<Reply>),
-    Removed(u64),
-    Page(Page),
-    Marks(Vec<LockMark>),
-    Highest(Token),
-    Report(Box<Report>),
-}
-
 impl Admin {
     pub(crate) fn new(config: &RedisConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
         Admin {
@@ -160,8 +99,25 @@ impl Admin {
     pub(crate) async fn watch_history(&self) -> Result<(), CallError> {
         match self.config.is_in_data() {
             true => Ok(()),
-            false => self.call(Request::Confirm(None)).await.map(drop),
+            false => self.confirm_history(None).await,
         }
+    }
+
+    async fn confirm_history(&self, run_id: Option<&str>) -> Result<(), CallError> {
+        self.call(&self.confirming, run_id, async move |c| {
+            let asked = Instant::now();
+            let has_revoked = history::confirm(c).await?;
+            self.lateness.record(asked);
+            if has_revoked {
+                tracing::warn!(
+                    "the server was promoted, or its data or users were restored: connections \
+                     with tickets were closed, and their clients have to connect and present them \
+                     again"
+                );
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Returns the time until which holders of this era may write, or `None` if the era is over.
@@ -175,9 +131,8 @@ impl Admin {
         {
             return Ok(Some(*expiry));
         }
-        let Answer::State(state) = self.call(Request::Era).await? else {
-            return Err(mismatched());
-        };
+        let state = self.call(&self.confirming, None, async |c| c.look(&[]).await);
+        let state = state.await?;
         let expiry = history::expiry(asked);
         *last = state.era.map(|(now, _)| (now.0.to_string(), expiry));
         Ok(state.era.filter(|(now, _)| *now == era).map(|_| expiry))
@@ -190,10 +145,18 @@ impl Admin {
         earlier: Option<&Registration>,
         set: &TicketSet,
     ) -> Result<Admitted, CallError> {
-        match self.call(Request::Admit { new, earlier, set }).await? {
-            Answer::Admitted(admitted) => Ok(admitted),
-            _ => Err(mismatched()),
-        }
+        let run_id = new.map(|new| new.run_id.as_str());
+        self.call(&self.changing, run_id, async move |c| {
+            let profile = self.profile(&mut c.link).await?;
+            let admission = Admission {
+                config: &self.config,
+                profile: &profile,
+                new,
+                earlier,
+            };
+            admission.admit_over(c, set).await
+        })
+        .await
     }
 
     /// Admits tickets to the data fence, outside a batch: see [`admitting::admit`].
@@ -202,25 +165,28 @@ impl Admin {
         set: &TicketSet,
         confirmed: &[VerifiedTicket],
     ) -> Result<(Admitted, Option<Era>), CallError> {
-        match self.call(Request::AdmitToData(set, confirmed)).await? {
-            Answer::AdmittedToData(admitted, era) => Ok((admitted, era)),
-            _ => Err(mismatched()),
-        }
+        self.change(async move |c| admitting::admit(c, &self.config, set, confirmed).await)
+            .await
     }
 
     pub(crate) async fn begin_era(&self) -> Result<Era, CallError> {
-        match self.call(Request::BeginEra).await? {
-            Answer::Era(era) => Ok(era),
-            _ => Err(mismatched()),
-        }
+        self.change(async move |c| {
+            if c.look(&[]).await?.is_superseded {
+                history::revoke_on_replicas(&mut c.link, &self.config).await?;
+            }
+            c.begin_era().await
+        })
+        .await
     }
 
     pub(crate) async fn set_horizon(&self, era: Era, horizon: Token) -> Result<(), CallError> {
-        self.call(Request::SetHorizon(era, horizon)).await.map(drop)
+        self.change(async move |c| c.set_horizon(era, horizon).await)
+            .await
     }
 
     pub(crate) async fn seed(&self, era: Era, presented: &VerifiedTicket) -> Result<(), CallError> {
-        self.call(Request::Seed(era, presented)).await.map(drop)
+        self.change(async move |c| c.seed(era, presented).await)
+            .await
     }
 
     /// Returns the time until which holders' bytes may be forwarded to this server process.
@@ -234,7 +200,7 @@ impl Admin {
         {
             return Ok(*expiry);
         }
-        self.call(Request::Confirm(Some(run_id))).await?;
+        self.confirm_history(Some(run_id)).await?;
         let expiry = history::expiry(asked);
         *last = Some((run_id.to_owned(), expiry));
         Ok(expiry)
@@ -243,14 +209,18 @@ impl Admin {
     /// Revokes the write rights that tickets gave to a lock holder's Redis user. Its connection
     /// keeps the application's rights.
     pub(crate) async fn release(self: &Arc<Admin>, of: &Registration) -> Result<(), CallError> {
-        self.batch_or_call(Job::Release(of.clone()), Request::Release(of))
-            .await
+        self.batch_or_call(Job::Release(of.clone()), &of.run_id, async move |c| {
+            let profile = self.profile(&mut c.link).await?;
+            registering::release(c, &self.config, &profile, of).await
+        })
+        .await
     }
 
     /// Deletes a lock holder's Redis user, which closes any connection that is still logged in as
     /// that user.
     pub(crate) async fn forget(self: &Arc<Admin>, of: &Registration) -> Result<(), CallError> {
-        self.batch_or_call(Job::Forget(of.clone()), Request::Forget(of))
+        let alone = async move |c: &mut Connected| c.forget(of).await;
+        self.batch_or_call(Job::Forget(of.clone()), &of.run_id, alone)
             .await
     }
 
@@ -260,11 +230,12 @@ impl Admin {
     async fn batch_or_call(
         self: &Arc<Admin>,
         job: Job,
-        alone: Request<'_>,
+        run_id: &str,
+        alone: impl AsyncFnOnce(&mut Connected) -> Result<(), CallError> + Copy,
     ) -> Result<(), CallError> {
         if self.in_batch(job).await?.is_none() {
             self.queue.wait_for_calls().await;
-            self.call(alone).await?;
+            self.call(&self.changing, Some(run_id), alone).await?;
         }
         Ok(())
     }
@@ -279,33 +250,27 @@ impl Admin {
     }
 
     async fn run_batch(&self, jobs: &[Job]) -> Result<Vec<Reply>, CallError> {
-        match self.call(Request::Batch(jobs)).await? {
-            Answer::Replies(replies) => Ok(replies),
-            _ => Err(mismatched()),
-        }
+        let run_id = jobs.first().and_then(Job::run_id);
+        self.call(&self.changing, run_id, async move |c| {
+            let profile = match self.config.is_in_data() {
+                true => self.known_profile(),
+                false => self.profile(&mut c.link).await?,
+            };
+            batches::run(c, &self.config, &profile, jobs).await
+        })
+        .await
     }
 
     /// Performs one step of the sweep that removes old marks from Redis, and returns the number of
     /// removed marks.
     async fn sweep(&self, step: Step<'_>) -> Result<u64, CallError> {
-        match self.call(Request::Sweep(step)).await? {
-            Answer::Removed(removed) => Ok(removed),
-            _ => Err(mismatched()),
-        }
-    }
-
-    async fn marks_from(&self, cursor: u64) -> Result<Page, CallError> {
-        match self.call(Request::Page(cursor)).await? {
-            Answer::Page(page) => Ok(page),
-            _ => Err(mismatched()),
-        }
+        self.change(async move |c| sweeping::perform(c, &self.config, step).await)
+            .await
     }
 
     /// Returns the refusal for the first stale ticket of a set, if there is one.
     pub(crate) async fn stale(&self, set: &TicketSet) -> Result<Option<Refusal>, CallError> {
-        let Answer::State(state) = self.call(Request::Look(&locks(set))).await? else {
-            return Ok(None);
-        };
+        let state = self.look(&locks(set)).await?;
         let mut tickets = set.tickets().iter().zip(state.marks);
         Ok(tickets.find_map(
             |(ticket, mark)| match standing(Some(mark?.token), ticket.token) {
@@ -321,9 +286,7 @@ impl Admin {
 
     /// Whether any session may still write under a lower token of this lock.
     pub(crate) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
-        let Answer::State(state) = self.call(Request::Look(&[&presented.lock])).await? else {
-            return Err(mismatched());
-        };
+        let state = self.look(&[&presented.lock]).await?;
         let mark = state.marks.into_iter().flatten().next();
         let has_lower = |mark: &Mark| {
             mark.registered
@@ -338,10 +301,7 @@ impl Admin {
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
     pub async fn marks(&self, most: usize) -> Result<Vec<LockMark>, CallError> {
-        let mut marks = match self.call(Request::Marks(most)).await? {
-            Answer::Marks(marks) => marks,
-            _ => Vec::new(),
-        };
+        let mut marks = self.read(async move |c| c.marks(most).await).await?;
         marks.sort_by(|a, b| a.lock.cmp(&b.lock));
         Ok(marks)
     }
@@ -349,9 +309,7 @@ impl Admin {
     /// Returns the marks of these locks, as far as they have any.
     pub(crate) async fn marks_of(&self, locks: &[LockName]) -> Result<Vec<LockMark>, CallError> {
         let names: Vec<_> = locks.iter().collect();
-        let Answer::State(state) = self.call(Request::Look(&names)).await? else {
-            return Err(mismatched());
-        };
+        let state = self.look(&names).await?;
         let listed = |(lock, mark): (&LockName, Option<Mark>)| {
             mark.map(|mark| LockMark {
                 lock: lock.to_string(),
@@ -367,10 +325,7 @@ impl Admin {
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
     pub async fn highest(&self) -> Result<Token, CallError> {
-        match self.call(Request::Highest).await? {
-            Answer::Highest(token) => Ok(token),
-            _ => Err(mismatched()),
-        }
+        self.read(async |c| c.highest().await).await
     }
 
     /// Checks that the server is reachable and the fence is usable.
@@ -378,36 +333,48 @@ impl Admin {
     /// # Errors
     /// [`CallError`] with the reason.
     pub async fn ping(&self) -> Result<(), CallError> {
-        self.call(Request::Look(&[])).await.map(drop)
-    }
-
-    /// Checks the fence over a connection that is open already.
-    pub(crate) async fn check(&self) -> Result<Report, CallError> {
-        match self.call(Request::Check).await? {
-            Answer::Report(report) => Ok(*report),
-            _ => Err(mismatched()),
-        }
+        self.look(&[]).await.map(drop)
     }
 
     /// Runs an idempotent command as the gateway's own user.
     pub(crate) async fn command(&self, words: &[&str]) -> Result<(), CallError> {
-        self.call(Request::Command(words)).await.map(drop)
+        self.read(async move |c| c.link.ask(words).await.map(drop))
+            .await
     }
 
-    /// Performs a request, and retries if the connection broke.
-    async fn call(&self, request: Request<'_>) -> Result<Answer, CallError> {
-        let turn = match request {
-            Request::Look(_) | Request::Page(_) | Request::Marks(_) | Request::Highest => {
-                &self.looking
-            }
-            Request::Check | Request::Command(_) => &self.looking,
-            Request::Confirm(_) | Request::Era => &self.confirming,
-            _ => &self.changing,
-        };
+    async fn look(&self, locks: &[&LockName]) -> Result<State, CallError> {
+        self.read(async move |c| c.look(locks).await).await
+    }
+
+    /// Performs a request that does not change the fence's marks.
+    pub(crate) async fn read<T>(
+        &self,
+        request: impl AsyncFnOnce(&mut Connected) -> Result<T, CallError> + Copy,
+    ) -> Result<T, CallError> {
+        self.call(&self.looking, None, request).await
+    }
+
+    /// Performs an idempotent request that changes the fence, and belongs to no session.
+    async fn change<T>(
+        &self,
+        request: impl AsyncFnOnce(&mut Connected) -> Result<T, CallError> + Copy,
+    ) -> Result<T, CallError> {
+        self.call(&self.changing, None, request).await
+    }
+
+    /// Performs a request under the lock `turn`. The request must be idempotent, because it is
+    /// retried if the connection breaks. A session's request names the `run_id` of the session's
+    /// server process, and is never sent to another.
+    async fn call<T>(
+        &self,
+        turn: &Mutex<()>,
+        run_id: Option<&str>,
+        request: impl AsyncFnOnce(&mut Connected) -> Result<T, CallError> + Copy,
+    ) -> Result<T, CallError> {
         let _turn = turn.lock().await;
         let mut broken = None;
         for _ in 0..2 + self.pool.idle_count() {
-            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, self.attempt(request)).await {
+            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, self.attempt(run_id, request)).await {
                 Ok(Err(CallError::Broken(reason))) => broken = Some(reason),
                 Ok(answer) => return answer,
                 Err(_) => return Err(CallError::Timeout),
@@ -418,96 +385,25 @@ impl Admin {
 
     /// Performs a request once. Drops the connection if the request is cancelled, or fails for a
     /// reason that a new connection may not have.
-    async fn attempt(&self, request: Request<'_>) -> Result<Answer, CallError> {
-        let fits = |c: &Connected| request.run_id().is_none_or(|id| id == c.link.run_id);
+    async fn attempt<T>(
+        &self,
+        run_id: Option<&str>,
+        request: impl AsyncFnOnce(&mut Connected) -> Result<T, CallError>,
+    ) -> Result<T, CallError> {
+        let fits = |c: &Connected| run_id.is_none_or(|id| id == c.link.run_id);
         self.pool.retain(fits);
         let (mut connected, loan) = self.pool.take(|| self.connect()).await?;
         if !fits(&connected) {
             self.pool.put(connected, loan);
             return Err(CallError::Unsupported(OTHER_SERVER.into()));
         }
-        let answer = self.perform(&mut connected, request).await;
+        let answer = request(&mut connected).await;
         match &answer {
             Ok(_) => self.pool.put(connected, loan),
             Err(CallError::Server(text)) if is_temporary(text) => self.pool.put(connected, loan),
             Err(_) => {}
         }
         answer
-    }
-
-    async fn perform(&self, c: &mut Connected, request: Request<'_>) -> Result<Answer, CallError> {
-        Ok(match request {
-            Request::Look(locks) => Answer::State(c.look(locks).await?),
-            Request::Admit { new, earlier, set } => {
-                let profile = self.profile(&mut c.link).await?;
-                let admission = Admission {
-                    config: &self.config,
-                    profile: &profile,
-                    new,
-                    earlier,
-                };
-                Answer::Admitted(admission.admit_over(c, set).await?)
-            }
-            Request::AdmitToData(set, confirmed) => {
-                let (admitted, era) = admitting::admit(c, &self.config, set, confirmed).await?;
-                Answer::AdmittedToData(admitted, era)
-            }
-            Request::Era => Answer::State(c.look(&[]).await?),
-            Request::Confirm(_) => {
-                let asked = Instant::now();
-                let has_revoked = history::confirm(c).await?;
-                self.lateness.record(asked);
-                if has_revoked {
-                    tracing::warn!(
-                        "the server was promoted, or its data or users were restored: connections \
-                         with tickets were closed, and their clients have to connect and present \
-                         them again"
-                    );
-                }
-                Answer::Done
-            }
-            Request::Release(registration) => {
-                let profile = self.profile(&mut c.link).await?;
-                registering::release(c, &self.config, &profile, registration).await?;
-                Answer::Done
-            }
-            Request::Forget(registration) => {
-                c.forget(registration).await?;
-                Answer::Done
-            }
-            Request::BeginEra => {
-                if c.look(&[]).await?.is_superseded {
-                    history::revoke_on_replicas(&mut c.link, &self.config).await?;
-                }
-                Answer::Era(c.begin_era().await?)
-            }
-            Request::SetHorizon(era, horizon) => {
-                c.set_horizon(era, horizon).await?;
-                Answer::Done
-            }
-            Request::Seed(era, presented) => {
-                c.seed(era, presented).await?;
-                Answer::Done
-            }
-            Request::Batch(jobs) => {
-                let profile = match self.config.is_in_data() {
-                    true => self.known_profile(),
-                    false => self.profile(&mut c.link).await?,
-                };
-                Answer::Replies(batches::run(c, &self.config, &profile, jobs).await?)
-            }
-            Request::Sweep(step) => {
-                Answer::Removed(sweeping::perform(c, &self.config, step).await?)
-            }
-            Request::Page(cursor) => Answer::Page(c.page(cursor).await?),
-            Request::Marks(most) => Answer::Marks(c.marks(most).await?),
-            Request::Highest => Answer::Highest(c.highest().await?),
-            Request::Check => {
-                let report = Box::pin(check::over(&mut c.link, &self.config)).await?;
-                Answer::Report(Box::new(report.if_conclusive()?))
-            }
-            Request::Command(words) => c.link.ask(words).await.map(|_| Answer::Done)?,
-        })
     }
 
     async fn connect(&self) -> Result<Connected, CallError> {
@@ -568,7 +464,7 @@ impl Marks for Admin {
     type Cursor = u64;
 
     async fn page(&self, from: u64) -> Result<(Vec<VerifiedTicket>, Option<u64>), CallError> {
-        let (marks, next) = self.marks_from(from).await?;
+        let (marks, next) = self.read(async move |c| c.page(from).await).await?;
         let presented = |(lock, mark): (String, Mark)| {
             let (lock, token) = (LockName::new(&lock).ok()?, mark.token);
             Some(VerifiedTicket { lock, token })
@@ -591,13 +487,4 @@ impl Marks for Admin {
     async fn compact(&self) -> Result<(), CallError> {
         self.sweep(Step::RemoveUsers).await.map(drop)
     }
-}
-
-/// Builds the error for an answer of the wrong kind. Each request has exactly one kind.
-fn mismatched() -> CallError {
-    CallError::Server(
-        "internal error: the fence returned a result of another kind than was requested; please \
-         report this bug"
-            .into(),
-    )
 }
