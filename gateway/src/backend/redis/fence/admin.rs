@@ -1,31 +1,26 @@
-//! The gateway's own connections to a Redis server, and the calls to the fence over them.
+//! The gateway's own connections to a Redis server. They carry the calls to the fence, which the
+//! modules below make: `admissions`, `confirmations` and `marks`.
+
+mod admissions;
+mod confirmations;
+mod marks;
 
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Instant;
 
-use lockd_client::{Time, now};
-use lockd_protocol::types::{LockName, Token};
+use lockd_client::Time;
+use lockd_protocol::types::LockName;
 use tokio::sync::Mutex;
 
-use super::batches::{self, Job, Reply};
-use super::data::admitting;
+use super::batches::{Job, Reply};
+use super::hash::Connected;
 pub use super::hash::LockMark;
-use super::hash::{Connected, Registration, locks};
 use super::history;
-use super::mark::Mark;
 use super::profile::Profile;
 use super::reader::Reader;
-use super::registering::{self, Admission};
 use super::state::State;
-use super::sweeping::{self, STEP_MARKS, Step};
-use crate::admission::batch::{self, Batching, Queue};
-use crate::admission::sweep::Marks;
+use crate::admission::batch::Queue;
 use crate::backend::redis::wire::link::{Link, is_temporary};
 use crate::config::RedisConfig;
-use crate::fence::admission::{Admitted, Era};
-use crate::fence::refusal::Refusal;
-use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::fence::{TokenOrder, standing};
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::pool::{Pool, Retention};
 use crate::net::upstream::{CallError, Target};
@@ -92,240 +87,6 @@ impl Admin {
     pub(crate) fn learn(&self, profile: Profile) {
         let mut known = self.profile.write().unwrap_or_else(PoisonError::into_inner);
         *known = Some(Arc::new(profile));
-    }
-
-    /// Revokes the write rights of all lock holders if the server has changed its role or its
-    /// replication history.
-    pub(crate) async fn watch_history(&self) -> Result<(), CallError> {
-        match self.config.is_in_data() {
-            true => Ok(()),
-            false => self.confirm_history(None).await,
-        }
-    }
-
-    async fn confirm_history(&self, run_id: Option<&str>) -> Result<(), CallError> {
-        self.call(&self.confirming, run_id, async move |c| {
-            let asked = Instant::now();
-            let has_revoked = history::confirm(c).await?;
-            self.lateness.record(asked);
-            if has_revoked {
-                tracing::warn!(
-                    "the server was promoted, or its data or users were restored: connections \
-                     with tickets were closed, and their clients have to connect and present them \
-                     again"
-                );
-            }
-            Ok(())
-        })
-        .await
-    }
-
-    /// Returns the time until which holders of this era may write, or `None` if the era is over.
-    /// Concurrent sessions share one request.
-    pub(crate) async fn confirm_era(&self, era: Era) -> Result<Option<Time>, CallError> {
-        let mut last = self.confirmed.lock().await;
-        let (asked, name) = (now(), era.0.to_string());
-        if let Some((confirmed, expiry)) = last.as_ref()
-            && *confirmed == name
-            && asked < *expiry
-        {
-            return Ok(Some(*expiry));
-        }
-        let state = self.call(&self.confirming, None, async |c| c.look(&[]).await);
-        let state = state.await?;
-        let expiry = history::expiry(asked);
-        *last = state.era.map(|(now, _)| (now.0.to_string(), expiry));
-        Ok(state.era.filter(|(now, _)| *now == era).map(|_| expiry))
-    }
-
-    /// Admits tickets to the access-list fence, outside a batch.
-    pub(crate) async fn admit(
-        &self,
-        new: Option<&Registration>,
-        earlier: Option<&Registration>,
-        set: &TicketSet,
-    ) -> Result<Admitted, CallError> {
-        let run_id = new.map(|new| new.run_id.as_str());
-        self.call(&self.changing, run_id, async move |c| {
-            let profile = self.profile(&mut c.link).await?;
-            let admission = Admission {
-                config: &self.config,
-                profile: &profile,
-                new,
-                earlier,
-            };
-            admission.admit_over(c, set).await
-        })
-        .await
-    }
-
-    /// Admits tickets to the data fence, outside a batch: see [`admitting::admit`].
-    pub(crate) async fn admit_to_data(
-        &self,
-        set: &TicketSet,
-        confirmed: &[VerifiedTicket],
-    ) -> Result<(Admitted, Option<Era>), CallError> {
-        self.change(async move |c| admitting::admit(c, &self.config, set, confirmed).await)
-            .await
-    }
-
-    pub(crate) async fn begin_era(&self) -> Result<Era, CallError> {
-        self.change(async move |c| {
-            if c.look(&[]).await?.is_superseded {
-                history::revoke_on_replicas(&mut c.link, &self.config).await?;
-            }
-            c.begin_era().await
-        })
-        .await
-    }
-
-    pub(crate) async fn set_horizon(&self, era: Era, horizon: Token) -> Result<(), CallError> {
-        self.change(async move |c| c.set_horizon(era, horizon).await)
-            .await
-    }
-
-    pub(crate) async fn seed(&self, era: Era, presented: &VerifiedTicket) -> Result<(), CallError> {
-        self.change(async move |c| c.seed(era, presented).await)
-            .await
-    }
-
-    /// Returns the time until which holders' bytes may be forwarded to this server process.
-    /// Concurrent sessions share one request.
-    pub(crate) async fn confirm(&self, run_id: &str) -> Result<Time, CallError> {
-        let mut last = self.confirmed.lock().await;
-        let asked = now();
-        if let Some((confirmed, expiry)) = last.as_ref()
-            && confirmed == run_id
-            && asked < *expiry
-        {
-            return Ok(*expiry);
-        }
-        self.confirm_history(Some(run_id)).await?;
-        let expiry = history::expiry(asked);
-        *last = Some((run_id.to_owned(), expiry));
-        Ok(expiry)
-    }
-
-    /// Revokes the write rights that tickets gave to a lock holder's Redis user. Its connection
-    /// keeps the application's rights.
-    pub(crate) async fn release(self: &Arc<Admin>, of: &Registration) -> Result<(), CallError> {
-        self.batch_or_call(Job::Release(of.clone()), &of.run_id, async move |c| {
-            let profile = self.profile(&mut c.link).await?;
-            registering::release(c, &self.config, &profile, of).await
-        })
-        .await
-    }
-
-    /// Deletes a lock holder's Redis user, which closes any connection that is still logged in as
-    /// that user.
-    pub(crate) async fn forget(self: &Arc<Admin>, of: &Registration) -> Result<(), CallError> {
-        let alone = async move |c: &mut Connected| c.forget(of).await;
-        self.batch_or_call(Job::Forget(of.clone()), &of.run_id, alone)
-            .await
-    }
-
-    /// Runs a request in a batch or as a single call. Either way one session's requests stay in
-    /// order: a batch follows all earlier batches, and a single call waits for the batch in flight,
-    /// which may contain a request that has timed out.
-    async fn batch_or_call(
-        self: &Arc<Admin>,
-        job: Job,
-        run_id: &str,
-        alone: impl AsyncFnOnce(&mut Connected) -> Result<(), CallError> + Copy,
-    ) -> Result<(), CallError> {
-        if self.in_batch(job).await?.is_none() {
-            self.queue.wait_for_calls().await;
-            self.call(&self.changing, Some(run_id), alone).await?;
-        }
-        Ok(())
-    }
-
-    /// Runs a change of the fence in the next batch. Returns `None` if the change must be repeated
-    /// outside a batch.
-    pub(crate) async fn in_batch(
-        self: &Arc<Admin>,
-        job: Job,
-    ) -> Result<Option<(Admitted, Era)>, CallError> {
-        batch::submit(self, job).await.flatten().transpose()
-    }
-
-    async fn run_batch(&self, jobs: &[Job]) -> Result<Vec<Reply>, CallError> {
-        let run_id = jobs.first().and_then(Job::run_id);
-        self.call(&self.changing, run_id, async move |c| {
-            let profile = match self.config.is_in_data() {
-                true => self.known_profile(),
-                false => self.profile(&mut c.link).await?,
-            };
-            batches::run(c, &self.config, &profile, jobs).await
-        })
-        .await
-    }
-
-    /// Performs one step of the sweep that removes old marks from Redis, and returns the number of
-    /// removed marks.
-    async fn sweep(&self, step: Step<'_>) -> Result<u64, CallError> {
-        self.change(async move |c| sweeping::perform(c, &self.config, step).await)
-            .await
-    }
-
-    /// Returns the refusal for the first stale ticket of a set, if there is one.
-    pub(crate) async fn stale(&self, set: &TicketSet) -> Result<Option<Refusal>, CallError> {
-        let state = self.look(&locks(set)).await?;
-        let mut tickets = set.tickets().iter().zip(state.marks);
-        Ok(tickets.find_map(
-            |(ticket, mark)| match standing(Some(mark?.token), ticket.token) {
-                TokenOrder::Stale { needed } => Some(Refusal::Stale {
-                    lock: ticket.lock.clone(),
-                    presented: ticket.token,
-                    needed: Some(needed),
-                }),
-                TokenOrder::Current | TokenOrder::Newer => None,
-            },
-        ))
-    }
-
-    /// Whether any session may still write under a lower token of this lock.
-    pub(crate) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
-        let state = self.look(&[&presented.lock]).await?;
-        let mark = state.marks.into_iter().flatten().next();
-        let has_lower = |mark: &Mark| {
-            mark.registered
-                .iter()
-                .any(|one| one.token < presented.token)
-        };
-        Ok(mark.is_some_and(|mark| mark.token < presented.token || has_lower(&mark)))
-    }
-
-    /// Returns the marks, ordered by lock.
-    ///
-    /// # Errors
-    /// [`CallError`] if the server cannot be asked.
-    pub async fn marks(&self, most: usize) -> Result<Vec<LockMark>, CallError> {
-        let mut marks = self.read(async move |c| c.marks(most).await).await?;
-        marks.sort_by(|a, b| a.lock.cmp(&b.lock));
-        Ok(marks)
-    }
-
-    /// Returns the marks of these locks, as far as they have any.
-    pub(crate) async fn marks_of(&self, locks: &[LockName]) -> Result<Vec<LockMark>, CallError> {
-        let names: Vec<_> = locks.iter().collect();
-        let state = self.look(&names).await?;
-        let listed = |(lock, mark): (&LockName, Option<Mark>)| {
-            mark.map(|mark| LockMark {
-                lock: lock.to_string(),
-                token: mark.token,
-                sessions: mark.registered.len(),
-            })
-        };
-        Ok(locks.iter().zip(state.marks).filter_map(listed).collect())
-    }
-
-    /// Returns the highest token that was ever admitted.
-    ///
-    /// # Errors
-    /// [`CallError`] if the server cannot be asked.
-    pub async fn highest(&self) -> Result<Token, CallError> {
-        self.read(async |c| c.highest().await).await
     }
 
     /// Checks that the server is reachable and the fence is usable.
@@ -435,56 +196,5 @@ impl Admin {
             Some(profile) => Ok(profile),
             None => Ok(Arc::new(Profile::read(link, &self.config).await?.0)),
         }
-    }
-}
-
-impl Batching for Admin {
-    type Request = Job;
-    type Reply = Reply;
-
-    fn queue(&self) -> &Queue<Job, Reply> {
-        &self.queue
-    }
-
-    fn conflict(first: &Job, second: &Job) -> bool {
-        first.run_id() != second.run_id()
-    }
-
-    async fn call(&self, jobs: &[Job]) -> Vec<Reply> {
-        match self.run_batch(jobs).await {
-            Err(error @ CallError::Malformed(_)) if jobs.len() == 1 => vec![Some(Err(error))],
-            // Discard any other error of a batch: each of its jobs is then repeated alone, so that
-            // only the job that caused the error fails.
-            replies => replies.unwrap_or_default(),
-        }
-    }
-}
-
-impl Marks for Admin {
-    type Cursor = u64;
-
-    async fn page(&self, from: u64) -> Result<(Vec<VerifiedTicket>, Option<u64>), CallError> {
-        let (marks, next) = self.read(async move |c| c.page(from).await).await?;
-        let presented = |(lock, mark): (String, Mark)| {
-            let (lock, token) = (LockName::new(&lock).ok()?, mark.token);
-            Some(VerifiedTicket { lock, token })
-        };
-        Ok((marks.into_iter().filter_map(presented).collect(), next))
-    }
-
-    async fn raise_horizon(&self, to: Token) -> Result<(), CallError> {
-        self.sweep(Step::RaiseHorizon(to)).await.map(drop)
-    }
-
-    async fn remove(&self, ended: &[VerifiedTicket]) -> Result<u64, CallError> {
-        let mut removed = 0;
-        for some in ended.chunks(STEP_MARKS) {
-            removed += self.sweep(Step::Remove(some)).await?;
-        }
-        Ok(removed)
-    }
-
-    async fn compact(&self) -> Result<(), CallError> {
-        self.sweep(Step::RemoveUsers).await.map(drop)
     }
 }
