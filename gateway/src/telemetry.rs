@@ -189,10 +189,9 @@ impl Telemetry {
         self.metrics.ended_connections.inc_by(count);
     }
 
-    /// Counts and logs a refusal, and records the holder if its ticket is stale.
-    pub(crate) fn refused(&self, who: &Who, refused: Refused<'_>) {
+    /// Counts and logs a refusal. Also records the holder if `ticket` names its stale ticket.
+    pub(crate) fn refused(&self, who: &Who, refused: Refused<'_>, ticket: Option<Overtaken<'_>>) {
         let is_logged = self.count_refusal(who, refused, false);
-        let ticket = Overtaken::read(refused);
         let record = ticket.and_then(|it| self.note_client(who, it, Consequence::Refused));
         if let Some(record) = record.filter(|it| !is_logged || it.outcome != Consequence::Refused) {
             old_holders::log(&record);

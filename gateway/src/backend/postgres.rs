@@ -396,7 +396,7 @@ impl Gateway {
                 lock: "",
                 text: &text,
             };
-            self.telemetry.refused(&who, record);
+            self.telemetry.refused(&who, record, None);
             let hint = "Ask the operator of the gateway.";
             return Err(refused(client, code, &text, hint));
         }

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     fn refused() -> impl Future<Output = Result<u8, CallError>> {
-        ready(Err(CallError::Server("too many clients".into())))
+        ready(Err(CallError::coded("too many clients", "53300")))
     }
 
     #[tokio::test]

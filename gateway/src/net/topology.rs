@@ -144,12 +144,12 @@ pub(crate) async fn find(topology: &Arc<dyn Topology>) -> Result<Endpoint, CallE
     let mut survey = Survey::new(Arc::clone(topology));
     match (survey.first().await, only) {
         (Choice::Primary(found), _) => Ok(found.endpoint),
-        (Choice::Standbys(_) | Choice::Refused(_) | Choice::Unreachable(_), Some(host)) => {
+        (Choice::Standbys(_) | Choice::Refused(..) | Choice::Unreachable(_), Some(host)) => {
             Ok(host.clone())
         }
         (
             Choice::Standbys(reason)
-            | Choice::Refused(reason)
+            | Choice::Refused(reason, _)
             | Choice::Unreachable(reason)
             | Choice::Several(reason),
             _,

@@ -19,8 +19,7 @@ use crate::net::wire::{Location, Wire};
 /// The end of [`DialError::NoTls`], which suits only a configuration that the operator has written.
 pub(crate) const NO_TLS_ADVICE: &str = "; set postgres.tls = \"disable\"";
 
-/// The words by which an error reports that an unanswered call's connection has not ended.
-pub(crate) const STILL_RUNNING: &str = "is still running on the server";
+const CALL_FAILED: &str = "a call to the server failed";
 
 /// A server's address and TLS settings.
 #[derive(Clone)]
@@ -86,8 +85,23 @@ pub enum CallError {
         causes: Vec<CallError>,
     },
     /// The server refused the login or the call.
-    #[error("a call to the server failed: {0}")]
-    Server(String),
+    #[error("{CALL_FAILED}: {0}")]
+    Server(ErrorReply),
+    /// The gateway or its driver has given up the call, usually because of an unusable result.
+    #[error("{CALL_FAILED}: {0}")]
+    Failed(String),
+    /// The call was not sent, because an unanswered call on an earlier connection could still take
+    /// effect.
+    #[error(
+        "{CALL_FAILED}: the gateway's earlier connection {connection} is still running on the \
+         server, and could not be terminated; if this persists, run {statement} as an administrator"
+    )]
+    StillRunning {
+        /// The server's name for the earlier connection.
+        connection: String,
+        /// The SQL that ends the earlier connection.
+        statement: String,
+    },
     /// TLS failed during the login. In TLS 1.3, a server refuses a client certificate that late.
     #[error("cannot complete TLS with the server at {address}: {}", in_tls_error(.reason))]
     Handshake { address: String, reason: String },
@@ -109,6 +123,18 @@ pub enum CallError {
     /// The server did not answer the admin call before the timeout.
     #[error("the server did not answer within {} s", ADMIN_CALL_TIMEOUT.as_secs())]
     Timeout,
+}
+
+/// An error that a server has sent.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}{suffix}")]
+pub struct ErrorReply {
+    /// PostgreSQL's SQLSTATE, MySQL's error number, or the first word of Redis's message.
+    pub(crate) code: String,
+    /// The server's own words.
+    pub(crate) message: String,
+    /// The text that is printed after the message: a SQL server's code, and advice.
+    suffix: String,
 }
 
 /// A failure to install or remove a fence. The operation may be retried.
@@ -160,28 +186,77 @@ impl InstallError {
 
     /// Returns the failed calls behind this error, one for each server.
     pub(crate) fn causes(&self) -> &[CallError] {
-        let error = match self {
-            InstallError::Call(error) => error,
-            InstallError::Authentication { error, .. } => error.as_ref(),
-            _ => return &[],
-        };
-        match error {
-            CallError::NoPrimary { causes, .. } => causes,
-            _ => std::slice::from_ref(error),
+        match self {
+            InstallError::Call(error) => error.causes(),
+            InstallError::Authentication { error, .. } => error.causes(),
+            _ => &[],
         }
+    }
+}
+
+impl ErrorReply {
+    pub(crate) fn has_code(&self, code: impl Display) -> bool {
+        self.code == code.to_string()
     }
 }
 
 impl CallError {
     /// Builds the error for a SQL server's refusal, with its SQLSTATE or error number.
-    pub(crate) fn coded(message: &str, code: impl Display, hint: Option<&str>) -> CallError {
-        let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
-        CallError::Server(format!("{message} [{code}]{hint}"))
+    pub(crate) fn coded(message: &str, code: impl Display) -> CallError {
+        CallError::Server(ErrorReply {
+            code: code.to_string(),
+            message: message.to_owned(),
+            suffix: format!(" [{code}]"),
+        })
     }
 
-    /// Returns whether [`CallError::coded`] has built this error with this code.
+    /// Builds the error for a Redis server's error reply.
+    pub(crate) fn of_redis(message: &str) -> CallError {
+        let code = message.split_ascii_whitespace().next().unwrap_or_default();
+        CallError::Server(ErrorReply {
+            code: code.to_owned(),
+            message: message.to_owned(),
+            suffix: String::new(),
+        })
+    }
+
+    /// Appends a hint in parentheses: see [`CallError::with_suffix`].
+    pub(crate) fn with_hint(self, hint: Option<&str>) -> CallError {
+        match hint {
+            Some(hint) => self.with_suffix(&format!(" ({hint})")),
+            None => self,
+        }
+    }
+
+    /// Appends a text to the message of a refused login or call. Other errors stay as they are.
+    pub(crate) fn with_suffix(mut self, suffix: &str) -> CallError {
+        match &mut self {
+            CallError::Server(reply) => reply.suffix.push_str(suffix),
+            CallError::Failed(reason) => reason.push_str(suffix),
+            _ => {}
+        }
+        self
+    }
+
+    /// Returns the failed calls behind this error, one for each server.
+    pub(crate) fn causes(&self) -> &[CallError] {
+        match self {
+            CallError::NoPrimary { causes, .. } => causes,
+            _ => std::slice::from_ref(self),
+        }
+    }
+
+    /// Returns the error that the server has sent, if there is one.
+    pub(crate) fn reply(&self) -> Option<&ErrorReply> {
+        match self {
+            CallError::Server(reply) => Some(reply),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the server has sent an error with this code.
     pub(crate) fn has_code(&self, code: impl Display) -> bool {
-        matches!(self, CallError::Server(text) if text.contains(&format!(" [{code}]")))
+        self.reply().is_some_and(|reply| reply.has_code(code))
     }
 
     /// Adds the address to the error of a login that timed out or broke. That happens if the port
@@ -214,6 +289,8 @@ impl CallError {
         matches!(
             self,
             CallError::Server(_)
+                | CallError::Failed(_)
+                | CallError::StillRunning { .. }
                 | CallError::NotInstalled { .. }
                 | CallError::Unsupported(_)
                 | CallError::NoPrimary { .. }
@@ -233,7 +310,7 @@ impl CallError {
 
     /// Returns whether the server has not finished this call, or the one before it, in time.
     pub(crate) fn is_late(&self) -> bool {
-        self.is_timeout() || matches!(self, CallError::Server(text) if text.contains(STILL_RUNNING))
+        self.is_timeout() || matches!(self, CallError::StillRunning { .. })
     }
 
     /// Returns whether MariaDB or MySQL has stopped waiting for a lock, such as a backup's.
@@ -374,5 +451,27 @@ impl Target {
             address: self.address(),
             source,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_code_or_a_phrase_within_a_message_decides_nothing() {
+        let error = CallError::coded("no table `a [1205] is still running on the server`", 1146);
+        assert!(error.has_code(1146));
+        assert!(!error.is_lock_timeout());
+        assert!(!error.is_late());
+    }
+
+    #[test]
+    fn advice_is_printed_after_the_code_and_does_not_hide_it() {
+        let error = CallError::coded("denied", 1045).with_hint(Some("a hint"));
+        let error = error.with_suffix("; advice");
+        let text = "a call to the server failed: denied [1045] (a hint); advice";
+        assert_eq!(error.to_string(), text);
+        assert!(error.has_code(1045));
     }
 }

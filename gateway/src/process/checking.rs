@@ -12,7 +12,7 @@ use crate::config::{Config, Upstream, UpstreamTls};
 use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::net::tasks::Boxed;
 use crate::net::topology;
-use crate::net::upstream::CallError;
+use crate::net::upstream::{CallError, ErrorReply};
 use crate::telemetry::Telemetry;
 use crate::telemetry::findings::{Finding, Severity};
 use crate::telemetry::health::FenceHealth;
@@ -104,7 +104,8 @@ pub(super) async fn first_check(
             if error.is_refusal() && config.upstream.serves_without_account() =>
         {
             let what = format!("the gateway cannot use the fence, and refuses tickets: {error}");
-            let remedy = missing_tls(&config.upstream, &error.to_string())
+            let replies = error.causes().iter().filter_map(CallError::reply);
+            let remedy = missing_tls(&config.upstream, &Vec::from_iter(replies.cloned()))
                 .unwrap_or("run `gateway install`, or correct the gateway's user and password");
             insist(vec![Finding::problem(what, remedy).only_for_tickets()])
         }
@@ -112,11 +113,11 @@ pub(super) async fn first_check(
     }
 }
 
-/// Returns the remedy if the server may have refused the gateway's login for lack of TLS. `reason`
-/// is a text, because that is all that a survey of the servers reports.
-pub(super) fn missing_tls(upstream: &Upstream, reason: &str) -> Option<&'static str> {
+/// Returns the remedy if a server may have refused the gateway's login for lack of TLS.
+pub(super) fn missing_tls(upstream: &Upstream, replies: &[ErrorReply]) -> Option<&'static str> {
     let is_plain_tcp = |tls, host: &str| tls == UpstreamTls::Disable && !host.starts_with('/');
-    let has_code = |code: u16| reason.contains(&format!("[{code}]"));
+    let has_code = |code: u16| replies.iter().any(|it| it.has_code(code));
+    let names_hba = |reply: &ErrorReply| reply.message.contains("pg_hba.conf");
     match upstream {
         Upstream::Mysql(_) if has_code(INSECURE_TRANSPORT) => {
             Some("the server demands TLS: set mysql.tls = \"require\" or stricter")
@@ -130,7 +131,7 @@ pub(super) fn missing_tls(upstream: &Upstream, reason: &str) -> Option<&'static 
         // PostgreSQL does not say whether a line would match with TLS. A line for a group also
         // fails to match if the role is missing.
         Upstream::Postgres(it)
-            if is_plain_tcp(it.tls, &it.host) && reason.contains("pg_hba.conf") =>
+            if is_plain_tcp(it.tls, &it.host) && replies.iter().any(names_hba) =>
         {
             Some(
                 "if the server demands TLS, set postgres.tls = \"require\" or stricter; otherwise \

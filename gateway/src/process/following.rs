@@ -212,7 +212,7 @@ impl Server {
         following.start(&primary);
         let is_retry = !following.choices.borrow().has_changed();
         let choice = following.choices.borrow_and_update().clone();
-        let may_be_up = matches!(choice, Choice::Refused(_)) || following.used.is_none();
+        let needs_no_account = self.config.upstream.serves_without_account();
         match choice {
             Choice::Primary(found) => {
                 let endpoint = found.endpoint.clone();
@@ -242,15 +242,14 @@ impl Server {
                     Switch { found, findings }
                 });
             }
-            Choice::Refused(reason) | Choice::Unreachable(reason)
-                if may_be_up && self.config.upstream.serves_without_account() =>
-            {
-                primary.set_assumed(true);
-                let advice = missing_tls(&self.config.upstream, &reason)
-                    .unwrap_or("has `gateway install` been run?");
-                primary.lose(&format!("{reason}; {advice}"));
+            Choice::Refused(reason, causes) if needs_no_account => {
+                let advice = missing_tls(&self.config.upstream, &causes);
+                assume(&primary, &reason, advice);
             }
-            Choice::Standbys(reason) | Choice::Refused(reason) | Choice::Unreachable(reason) => {
+            Choice::Unreachable(reason) if needs_no_account && following.used.is_none() => {
+                assume(&primary, &reason, None);
+            }
+            Choice::Standbys(reason) | Choice::Refused(reason, _) | Choice::Unreachable(reason) => {
                 lose(&primary, &reason)
             }
             Choice::Several(reason) => {
@@ -350,6 +349,13 @@ fn conclude(primary: &Primary, endpoint: &Endpoint, moved: Result<(), ServeError
     } else if primary.regain() {
         tracing::warn!("the primary is {endpoint}: clients are served");
     }
+}
+
+/// Records that the gateway cannot probe its server, and assumes that the server is the primary.
+fn assume(primary: &Primary, reason: &str, advice: Option<&str>) {
+    primary.set_assumed(true);
+    let advice = advice.unwrap_or("has `gateway install` been run?");
+    primary.lose(&format!("{reason}; {advice}"));
 }
 
 /// Records that there is no primary, and logs a new reason.

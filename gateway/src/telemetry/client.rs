@@ -87,22 +87,12 @@ impl Client {
             lock: &locks.join(", "),
             text: &refusal.to_string(),
         };
-        self.telemetry.refused(&self.who, refused);
+        self.telemetry.refused(&self.who, refused, None);
     }
 
     /// Records that the gateway has ended the client's work, if the reason is a stale ticket.
     pub(crate) fn fenced_out(&self, reason: &Refusal, outcome: Consequence) {
-        if let Refusal::Stale {
-            lock,
-            presented,
-            needed,
-        } = reason
-        {
-            let ticket = Overtaken {
-                lock: lock.as_str(),
-                token: *presented,
-                newer_token: *needed,
-            };
+        if let (Refusal::Stale { .. }, Some(ticket)) = (reason, Overtaken::of(reason)) {
             self.telemetry.fenced_out(&self.who, ticket, outcome);
         }
     }
@@ -122,7 +112,8 @@ impl Client {
                 spans::refused(presented.token, lock, refused.resource, refused.code);
             }
         }
-        self.telemetry.refused(&self.who, refused);
+        let ticket = Overtaken::read(refused);
+        self.telemetry.refused(&self.who, refused, ticket);
     }
 
     /// Returns the name of a stale ticket's lock, which a MariaDB trigger's message cuts short.
@@ -162,6 +153,7 @@ impl Telemetry {
                 lock,
                 text: &refusal.to_string(),
             },
+            Overtaken::of(refusal),
         );
     }
 }

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use super::fenced_out::{Consequence, FencedOut, History, Side};
 use super::who::shortened;
 use super::{Refused, Telemetry, Who, pattern};
+use crate::fence::refusal::Refusal;
 use crate::limits::FENCED_OUT_LOG_DELAY;
 use crate::net::tasks;
 
@@ -35,7 +36,26 @@ struct EndedSession {
 }
 
 impl<'a> Overtaken<'a> {
-    /// Reads the tokens from the message of an `FN001`, as the gateway or the fence's SQL words it.
+    /// Returns the ticket in one of the gateway's own refusals, if that ticket is stale.
+    pub(super) fn of(refusal: &'a Refusal) -> Option<Overtaken<'a>> {
+        let (lock, token, newer_token) = match refusal {
+            Refusal::Stale {
+                lock,
+                presented,
+                needed,
+            } => (lock, *presented, *needed),
+            Refusal::UnreachedToken { lock, presented } => (lock, *presented, None),
+            _ => return None,
+        };
+        Some(Overtaken {
+            lock: lock.as_str(),
+            token,
+            newer_token,
+        })
+    }
+
+    /// Reads the tokens from an `FN001` that a server has sent. Its message was worded by the
+    /// fence's SQL, or by a statement with which the gateway raises a refusal.
     pub(super) fn read(refused: Refused<'a>) -> Option<Overtaken<'a>> {
         if refused.code != "FN001" {
             return None;
@@ -177,7 +197,6 @@ mod tests {
     use lockd_protocol::types::LockName;
 
     use super::*;
-    use crate::fence::refusal::Refusal;
 
     #[test]
     fn tokens_are_read_from_each_wording_whatever_the_lock_is_called() {

@@ -116,9 +116,14 @@ async fn waiting_logins_take_a_quarter_of_the_connections() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_call_that_a_stall_has_failed_is_repeated() {
-    let coded = |code| CallError::coded("no", code, None);
+    let coded = |code| CallError::coded("no", code);
+    let still_running = CallError::StillRunning {
+        connection: "7".into(),
+        statement: "KILL 7".into(),
+    };
     for (error, is_behind_writer, is_repeated) in [
         (CallError::Timeout, true, true),
+        (still_running, true, true),
         (coded(1205), false, true),
         (coded(1205), true, false),
         (coded(1290), false, false),

@@ -56,12 +56,12 @@ impl Unserved {
     /// Builds the error reply for the client.
     pub(crate) fn line(&self) -> Vec<u8> {
         match self {
-            Unserved::Link(CallError::Server(text)) if redirect::is_order(text.as_bytes()) => {
+            Unserved::Link(CallError::Server(it)) if redirect::is_order(it.message.as_bytes()) => {
                 resp::line('-', redirect::REPLACEMENT)
             }
             // Forward the server's own errors unchanged, because drivers recognise them (LOADING,
             // for example).
-            Unserved::Link(CallError::Server(text)) => resp::line('-', text),
+            Unserved::Link(CallError::Server(it)) => resp::line('-', &it.message),
             Unserved::Link(CallError::Dial(error)) => resp::line('-', &format!("ERR {error}")),
             Unserved::NoPrimary(reason) => resp::line('-', &format!("MASTERDOWN {reason}")),
             other => {

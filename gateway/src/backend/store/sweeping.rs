@@ -95,7 +95,7 @@ impl Marks for Store {
 }
 
 fn failed(error: StoreError) -> CallError {
-    CallError::Server(error.to_string())
+    CallError::Failed(error.to_string())
 }
 
 #[cfg(test)]

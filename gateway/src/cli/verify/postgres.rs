@@ -10,6 +10,7 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 use super::answer::{Error, ErrorKind, Server};
 use super::expiry;
 use super::url::JobUrl;
+use crate::backend::postgres::admin::lacks_password;
 use crate::backend::postgres::wire::binding::AsItIs;
 use crate::backend::postgres::wire::bounded_stream::Bounded;
 use crate::backend::postgres::wire::upstream::{self, ALPN};
@@ -158,8 +159,7 @@ impl From<tokio_postgres::Error> for Error {
             None if error.is_closed() => Error::new(ErrorKind::Ended, &error),
             None => Error::new(ErrorKind::Other, &error),
             Some(cause) if cause.is::<std::io::Error>() => Error::new(ErrorKind::Ended, cause),
-            // The driver has no error kind for this.
-            Some(cause) if cause.to_string() == "password missing" => Error::settings(
+            Some(_) if lacks_password(&error) => Error::settings(
                 "the password is missing. Put it into the URL, or into ~/.pgpass with `*` for the \
                  user, whose name changes at each run",
             ),

@@ -151,7 +151,9 @@ impl Candidate {
             Ok(probe) if probed.is_closed => Report::Lingering(probe.clone()),
             Ok(probe) => Report::Answered(probe.clone()),
             Err(CallError::Timeout) => Report::Unreachable("it does not answer".into()),
-            Err(error) if error.is_refusal() => Report::Refused(error.to_string()),
+            Err(error) if error.is_refusal() => {
+                Report::Refused(error.to_string(), error.reply().cloned())
+            }
             Err(error) => Report::Unreachable(error.to_string()),
         };
         self.error = probed.result.err();
@@ -161,7 +163,7 @@ impl Candidate {
                 self.logs_changes = Some(probe.logs_changes);
             }
             Report::Unreachable(_) => self.server = None,
-            Report::Refused(_) | Report::Late { .. } => {}
+            Report::Refused(..) | Report::Late { .. } => {}
         }
     }
 }
@@ -206,7 +208,9 @@ async fn probe(
     let (link, result) = match (new, old) {
         (Some(Ok((link, probe))), _) => (Some(link), Ok(probe)),
         (_, Some(Ok(probe))) => (kept, Ok(probe)),
-        (Some(Err(error)), Some(Err(CallError::Server(_)))) => (kept, Err(error)),
+        (Some(Err(error)), Some(Err(CallError::Server(_) | CallError::Failed(_)))) => {
+            (kept, Err(error))
+        }
         (Some(Err(error)), _) => (None, Err(error)),
         (None, _) => (None, Err(CallError::Timeout)),
     };

@@ -2,6 +2,7 @@
 
 use super::{Probe, Role};
 use crate::config::Endpoint;
+use crate::net::upstream::ErrorReply;
 
 /// The latest result of probing one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,8 +11,9 @@ pub(super) enum Report {
     /// The server answers on an existing connection, but the address takes no new ones: a server or
     /// load balancer is shutting down, or drops connections because it is full.
     Lingering(Probe),
-    /// The server is up, but refuses the gateway's login or query.
-    Refused(String),
+    /// The server is up, but refuses the gateway's login or query. Contains the reason, and the
+    /// server's error if it has sent one.
+    Refused(String, Option<ErrorReply>),
     Unreachable(String),
     /// The server has not answered the probe yet.
     Late {
@@ -35,8 +37,9 @@ pub(crate) enum Choice {
     Primary(Found),
     /// Some servers answer, and none takes writes.
     Standbys(String),
-    /// No server answers a probe, but one is up and refuses the gateway's login or query.
-    Refused(String),
+    /// No server answers a probe, but one is up and refuses the gateway's login or query. Also
+    /// contains the errors that the servers have sent.
+    Refused(String, Vec<ErrorReply>),
     /// No server answers a probe.
     Unreachable(String),
     /// More than one server takes writes.
@@ -56,7 +59,7 @@ impl Report {
                 Role::Standby => "is a standby that takes no writes",
             },
             Report::Lingering(_) => "takes no new connections",
-            Report::Refused(reason) | Report::Unreachable(reason) => reason,
+            Report::Refused(reason, _) | Report::Unreachable(reason) => reason,
             Report::Late { .. } => "has not answered yet",
         }
     }
@@ -125,7 +128,7 @@ pub(super) fn choose(
     });
     // Keep the current primary if it answers a probe late or refuses it: an overloaded server still
     // serves its sessions.
-    let is_undecided = matches!(of_current, Some(Report::Late { .. } | Report::Refused(_)));
+    let is_undecided = matches!(of_current, Some(Report::Late { .. } | Report::Refused(..)));
     // Do not hop between the addresses of a slow server.
     let is_slow = matches!(
         of_current,
@@ -150,15 +153,19 @@ pub(super) fn choose(
         _ => format!("{endpoint}: {}", report.in_words()),
     };
     let all: Vec<_> = reports.iter().map(describe).collect();
-    let is_refused = reports.iter().any(|it| matches!(it.1, Report::Refused(_)));
+    let is_refused = reports.iter().any(|it| matches!(it.1, Report::Refused(..)));
     // A server that refuses the login may well be the primary.
     let summary = match is_refused {
         true => "a server refuses the login or the probe",
         false => "there is no primary",
     };
     let reason = format!("{summary}: {}", all.join("; "));
+    let causes = reports.iter().filter_map(|(_, report)| match report {
+        Report::Refused(_, reply) => reply.clone(),
+        _ => None,
+    });
     match standbys.is_empty() && read_only.is_empty() {
-        true if is_refused => Choice::Refused(reason),
+        true if is_refused => Choice::Refused(reason, causes.collect()),
         true => Choice::Unreachable(reason),
         false => Choice::Standbys(reason),
     }
@@ -176,6 +183,7 @@ fn one_server<'a>(all: &'a [Found], current: Option<&Found>) -> Option<&'a Found
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::upstream::CallError;
 
     fn answer(incarnation: &str, role: Role) -> Report {
         let incarnation = incarnation.to_owned();
@@ -198,7 +206,7 @@ mod tests {
             match last.insert(choice) {
                 Choice::Primary(found) => found.endpoint.port.to_string(),
                 Choice::Standbys(_) => "standbys".to_owned(),
-                Choice::Refused(_) => "refused".to_owned(),
+                Choice::Refused(..) => "refused".to_owned(),
                 Choice::Unreachable(_) => "unreachable".to_owned(),
                 Choice::Several(_) => "several".to_owned(),
             }
@@ -260,12 +268,24 @@ mod tests {
     fn a_slow_primary_is_kept_until_another_appears() {
         let rounds = [
             [answer("a", Role::Primary), answer("b", Role::Standby)],
-            [Report::Refused("full".into()), answer("b", Role::Standby)],
+            [
+                Report::Refused("full".into(), None),
+                answer("b", Role::Standby),
+            ],
             [LATE, answer("b", Role::Standby)],
             [LATE, answer("b", Role::Primary)],
             [LATE, answer("b", Role::Primary)],
         ];
         assert_eq!(play(2, &rounds), ["1", "1", "1", "2", "2"]);
+    }
+
+    #[test]
+    fn a_refusal_keeps_the_error_of_the_server() {
+        let reply = CallError::coded("denied", 1045).reply().cloned();
+        let refused = Report::Refused("denied".into(), reply.clone());
+        let [one, other] = [Endpoint::new("db", 1), Endpoint::new("db", 2)];
+        let choice = choose(None, 2, &[(&one, &down()), (&other, &refused)]);
+        assert!(matches!(choice, Choice::Refused(_, causes) if causes == reply.as_slice()));
     }
 
     #[test]

@@ -27,7 +27,10 @@ impl Prober for SharedProber {
             let closed = || CallError::Broken("an earlier probe has failed".into());
             let mut prober = slot.take().ok_or_else(closed)?;
             let answer = prober.probe().await;
-            if matches!(answer, Ok(_) | Err(CallError::Server(_))) {
+            if matches!(
+                answer,
+                Ok(_) | Err(CallError::Server(_) | CallError::Failed(_))
+            ) {
                 *slot = Some(prober);
             }
             answer

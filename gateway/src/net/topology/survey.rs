@@ -223,7 +223,7 @@ impl Survey {
     async fn list(&mut self, patience: Duration) -> Result<(), CallError> {
         let is_gone = matches!(
             self.last,
-            Some(Choice::Standbys(_) | Choice::Refused(_) | Choice::Unreachable(_))
+            Some(Choice::Standbys(_) | Choice::Refused(..) | Choice::Unreachable(_))
         );
         let hosts = self.listing.hosts(&self.topology, patience, is_gone);
         let hosts = hosts.await?;

@@ -219,7 +219,7 @@ impl Admin {
         if self.has_prepared(thread.connection).await? {
             let reason = "prepared XA transactions block the admission; list them with XA RECOVER, \
                           and commit or roll them back";
-            return Err(CallError::Server(reason.into()));
+            return Err(CallError::Failed(reason.into()));
         }
         // Pass an empty ticket set, so that every session that blocks the new era may be killed: no
         // ticket is current before an era has begun.
@@ -492,7 +492,7 @@ fn admitted(row: &Row) -> Result<Admitted, CallError> {
     let presented = || -> Result<VerifiedTicket, CallError> {
         let lock = LockName::from_bytes(&field::<Vec<u8>>(row, 1)?);
         Ok(VerifiedTicket {
-            lock: lock.map_err(|error| CallError::Server(error.to_string()))?,
+            lock: lock.map_err(|error| CallError::Failed(error.to_string()))?,
             token: token(field(row, 2)?),
         })
     };
@@ -514,7 +514,7 @@ fn admitted(row: &Row) -> Result<Admitted, CallError> {
                 needed: token(field(row, 3)?),
             })
         }
-        other => Err(CallError::Server(format!(
+        other => Err(CallError::Failed(format!(
             "the procedure fence.admit returned the unknown status {other:?}; run `gateway \
              check`"
         ))),
@@ -525,7 +525,7 @@ fn place(places: &[Mutex<Link>], connection: u64) -> Result<&Mutex<Link>, CallEr
     let count = u64::try_from(places.len()).unwrap_or(1).max(1);
     let at = usize::try_from(connection % count).unwrap_or(0);
     places.get(at).ok_or_else(|| {
-        CallError::Server(
+        CallError::Failed(
             "the gateway has no connection of its own to the server; check `admin_connections`"
                 .into(),
         )

@@ -27,9 +27,8 @@ pub(crate) const UNTRUSTED_CREATOR: [u16; 2] = [1418, BINLOG_NEEDS_SUPER];
 /// The error code for creating a function or a trigger without SUPER while the binary log is on.
 const BINLOG_NEEDS_SUPER: u16 = 1419;
 
-/// The error codes of a login with wrong credentials, as messages show them. The errors of several
-/// servers arrive as one text.
-const WRONG_CREDENTIALS: [&str; 2] = ["[1045]", "[1698]"];
+/// The error codes of a login with wrong credentials.
+const WRONG_CREDENTIALS: [u16; 2] = [1045, 1698];
 
 /// For this long, a schema change is retried without waiting for its lock. A waiting change blocks
 /// all later statements, and deadlocks with a transaction that has read the table and then writes
@@ -80,13 +79,11 @@ impl Administrator {
         let url = parse(admin_url)?;
         let mut conn = match &url {
             Some(url) => connect_by_url(config, url).await?.1,
-            None => match connection::connect(connection::driver_config(config)).await {
-                Err(CallError::Server(reason)) => {
-                    let hint = "name an administrator in --admin, as mysql://user@host";
-                    return Err(CallError::Server(format!("{reason}; {hint}")).into());
-                }
-                connected => connected?,
-            },
+            None => {
+                let advice = "; name an administrator in --admin, as mysql://user@host";
+                let connected = connection::connect(connection::driver_config(config)).await;
+                connected.map_err(|error| error.with_suffix(advice))?
+            }
         };
         let is_mariadb = connection::known_server(&mut conn).await?;
         let mut admin = Administrator { conn, is_mariadb };
@@ -296,8 +293,8 @@ async fn connect_by_url(
         Err(error) => error,
     };
     // The password may be another account's, and an account without one refuses every password.
-    let text = error.to_string();
-    if WRONG_CREDENTIALS.iter().any(|code| text.contains(code))
+    let is_wrong = |cause: &CallError| WRONG_CREDENTIALS.iter().any(|code| cause.has_code(code));
+    if error.causes().iter().any(is_wrong)
         && let Ok(reached) = Box::pin(reach(&as_written)).await
     {
         return Ok(reached);

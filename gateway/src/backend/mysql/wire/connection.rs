@@ -112,15 +112,14 @@ pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
     match connecting.await {
         Ok(Ok(conn)) => Ok(conn),
         Ok(Err(Error::Server(it))) if UNKNOWN_ACCOUNT.contains(&it.code) => {
-            Err(CallError::coded(&it.message, it.code, hint))
+            Err(CallError::coded(&it.message, it.code).with_hint(hint))
         }
         Ok(Err(error @ Error::Server(_))) => Err(server_error(&error)),
         // MySQL hides that an account is missing by asking for a random method of authentication.
         Ok(Err(Error::Driver(DriverError::UnknownAuthPlugin { name }))) => {
-            let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
-            Err(CallError::Server(format!(
-                "the account does not exist, or uses the unsupported method {name}{hint}"
-            )))
+            let reason =
+                format!("the account does not exist, or uses the unsupported method {name}");
+            Err(CallError::Failed(reason).with_hint(hint))
         }
         Ok(Err(error))
             if tls::is_cause_of(&error)
@@ -214,8 +213,8 @@ pub(crate) fn server_error(error: &Error) -> CallError {
                 reason: reason.message.clone(),
             }
         }
-        Error::Server(reason) => CallError::coded(&reason.message, reason.code, None),
-        other => CallError::Server(other.to_string()),
+        Error::Server(reason) => CallError::coded(&reason.message, reason.code),
+        other => CallError::Failed(other.to_string()),
     }
 }
 
@@ -286,7 +285,7 @@ pub(crate) fn field<T: FromValue>(row: &Row, at: usize) -> Result<T, CallError> 
                 "a procedure of the fence returned the unexpected value {value:?} in column {at}; \
                  run `gateway check`"
             );
-            Err(CallError::Server(reason))
+            Err(CallError::Failed(reason))
         }
     }
 }
@@ -298,7 +297,7 @@ pub(crate) fn first<T: FromValue>(rows: &[Row]) -> Result<T, CallError> {
 
 /// Builds the error for a procedure that returned no row.
 pub(crate) fn no_row() -> CallError {
-    CallError::Server("a procedure of the fence returned no row; run `gateway check`".into())
+    CallError::Failed("a procedure of the fence returned no row; run `gateway check`".into())
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ use tokio_postgres::{Client, Row};
 use self::batches::Batches;
 pub(crate) use self::calls::Call;
 use self::links::{Link, Links, forsake, is_busy};
-pub(crate) use self::values::{columns, get, server_error, signed};
+pub(crate) use self::values::{columns, get, lacks_password, server_error, signed};
 use self::values::{ends_connection, mark};
 use super::incarnation::{Backend, Incarnation};
 use super::remembered::RememberedPasses;
@@ -491,22 +491,18 @@ pub(crate) async fn connect(
             CallError::Handshake { address, reason }
         }
         // The class 28 of error codes is "invalid authorization".
-        CallError::Server(reason) if error.code().is_some_and(|it| it.code().starts_with("28")) => {
-            match config.get_user().and_then(machine_role::refusal_hint) {
-                Some(hint) => CallError::Server(format!("{reason} ({hint})")),
-                None => CallError::Server(reason),
-            }
+        CallError::Server(reply) if reply.code.starts_with("28") => {
+            let hint = config.get_user().and_then(machine_role::refusal_hint);
+            CallError::Server(reply).with_hint(hint)
         }
-        // The driver has no error kind for this, and its text does not say what to do.
-        CallError::Broken(reason) if reason.ends_with("password missing") => {
-            CallError::Unreachable {
-                address: target.address(),
-                reason: "password missing; set PGPASSWORD for an administrator, or `password` in \
+        // The driver's text does not say what to do.
+        CallError::Broken(_) if lacks_password(&error) => CallError::Unreachable {
+            address: target.address(),
+            reason: "password missing; set PGPASSWORD for an administrator, or `password` in \
                          [postgres] for the gateway's own role"
-                    .into(),
-                is_closed: false,
-            }
-        }
+                .into(),
+            is_closed: false,
+        },
         other => other,
     })?;
     crate::net::authentications::record();
@@ -536,6 +532,6 @@ fn server_in(row: &Row, column: usize) -> Result<Incarnation, CallError> {
 
 fn last_row(mut rows: Vec<Row>) -> Result<Row, CallError> {
     rows.pop().ok_or_else(|| {
-        CallError::Server("a function of the fence returned no row; run `gateway check`".into())
+        CallError::Failed("a function of the fence returned no row; run `gateway check`".into())
     })
 }

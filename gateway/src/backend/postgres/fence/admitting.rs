@@ -152,7 +152,7 @@ impl<'a> Admitting<'a> {
     fn status(row: &Row) -> Result<Admitted, CallError> {
         let presented = || -> Result<VerifiedTicket, CallError> {
             let lock = get::<&str>(row, 1)?;
-            let lock = LockName::new(lock).map_err(|e| CallError::Server(e.to_string()))?;
+            let lock = LockName::new(lock).map_err(|e| CallError::Failed(e.to_string()))?;
             Ok(VerifiedTicket {
                 lock,
                 token: token(get(row, 2)?),
@@ -176,7 +176,7 @@ impl<'a> Admitting<'a> {
                     needed: token(get(row, 3)?),
                 })
             }
-            other => Err(CallError::Server(format!(
+            other => Err(CallError::Failed(format!(
                 "the function fence.admit returned the unknown status {other:?}; run `gateway \
                  check`"
             ))),

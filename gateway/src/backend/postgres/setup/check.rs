@@ -254,7 +254,7 @@ impl Checked {
     async fn server(&mut self) -> Outcome<bool> {
         let rows = self.rows(SERVER, &[]).await?;
         let Some(row) = rows.first() else {
-            return Err(CallError::Server(
+            return Err(CallError::Failed(
                 "the query for the server's version returned no row; check that [postgres] names a \
                  PostgreSQL server"
                     .into(),

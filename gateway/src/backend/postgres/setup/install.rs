@@ -77,8 +77,8 @@ async fn password_fails(client: &Client, config: &PostgresConfig) -> Result<bool
         return Ok(false);
     }
     let connected = primary::connect(config, &admin::driver_config(config)).await;
-    let state = SqlState::INVALID_PASSWORD;
-    Ok(connected.is_err_and(|error| error.to_string().contains(state.code())))
+    let is_wrong = |cause: &CallError| cause.has_code(SqlState::INVALID_PASSWORD.code());
+    Ok(connected.is_err_and(|error| error.causes().iter().any(is_wrong)))
 }
 
 /// Logs in as a role that may change the fence.

@@ -85,7 +85,7 @@ pub(crate) async fn spare_backups(
 /// Returns the remedy if `error` is a refusal by `pg_hba.conf`. In each of the server's languages,
 /// that message names the client's address, as the server sees it, and then the user.
 pub(crate) fn missing_access(config: &PostgresConfig, error: &CallError) -> Option<String> {
-    let refusal = error.to_string();
+    let refusal = &error.reply()?.message;
     if !error.has_code("28000") || !refusal.contains("pg_hba.conf") {
         return None;
     }

@@ -161,7 +161,7 @@ impl Admin {
         let answer = request(&mut connected).await;
         match &answer {
             Ok(_) => self.pool.put(connected, loan),
-            Err(CallError::Server(text)) if is_temporary(text) => self.pool.put(connected, loan),
+            Err(CallError::Server(reply)) if is_temporary(reply) => self.pool.put(connected, loan),
             Err(_) => {}
         }
         answer

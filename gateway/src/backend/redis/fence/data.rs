@@ -33,9 +33,10 @@ pub(crate) const WATCH_PREFIX: &str = "{lockd:fence}:";
 pub(crate) const SEAL: &str = "data";
 
 pub(crate) const OTHER_FENCE: &str = "the server has the access-list fence (Redis ACLs), but the \
-                                      configuration asks for the data fence: run `gateway \
-                                      uninstall` with the configuration that installed it, or \
-                                      remove `fence = \"data\"`";
+    configuration asks for the data fence";
+
+pub(crate) const OTHER_FENCE_REMEDY: &str = "run `gateway uninstall` with the configuration that \
+    installed it, or remove `fence = \"data\"`";
 
 pub(crate) fn watch_key(lock: &LockName) -> String {
     format!("{WATCH_PREFIX}{lock}")

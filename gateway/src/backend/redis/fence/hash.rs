@@ -133,7 +133,7 @@ impl Connected {
             self.revoke_all().await?;
         }
         let text = "this server is a replica: let the gateway connect to the primary";
-        Err(CallError::Server(text.into()))
+        Err(CallError::Failed(text.into()))
     }
 
     /// Runs the commands atomically. Returns `false` if the fence's hash has changed since it was
@@ -164,7 +164,7 @@ impl Connected {
                 for reply in &replies {
                     refused(reply)?;
                 }
-                Err(CallError::Server(
+                Err(CallError::Failed(
                     "the server's reply to EXEC is not a list; check that [redis] names a Redis or \
                      Valkey server"
                         .into(),
@@ -325,7 +325,7 @@ impl Connected {
     /// list.
     pub(crate) async fn registrations(&mut self) -> Result<Vec<String>, CallError> {
         let Value::Array(users) = self.link.ask(&["ACL", "USERS"]).await? else {
-            return Err(CallError::Server(
+            return Err(CallError::Failed(
                 "the server's reply to ACL USERS is not a list; check that [redis] names a Redis \
                  or Valkey server"
                     .into(),
@@ -381,7 +381,7 @@ impl Connected {
     /// Reads one page of marks from the fence's Redis hash. Pass cursor 0 for the first page.
     pub(crate) async fn page(&mut self, cursor: u64) -> Result<Page, CallError> {
         let malformed = || {
-            CallError::Server(
+            CallError::Failed(
                 "the server's reply to HSCAN cannot be understood; check that [redis] names a \
                  Redis or Valkey server"
                     .into(),

@@ -54,7 +54,7 @@ impl Profile {
             let text = "the server does not answer COMMAND with a list of commands, which the \
                         fence needs; allow COMMAND, or on hosted Redis set fence = \"data\" in \
                         [redis]";
-            return Err(CallError::Server(text.into()));
+            return Err(CallError::Failed(text.into()));
         }
         let mut databases = BTreeMap::new();
         for app in &config.users {

@@ -148,7 +148,7 @@ impl Admission<'_> {
             let before = marks.next().flatten();
             change.raises |= before.as_ref().is_some_and(|it| it.token < ticket.token);
             let admitted = Mark::admit(before, ticket.token, era, name, earlier);
-            let (mark, lower) = admitted.map_err(|full| CallError::Server(full.to_string()))?;
+            let (mark, lower) = admitted.map_err(|full| CallError::Failed(full.to_string()))?;
             change.marks.push((&ticket.lock, mark));
             change.below.extend(lower);
         }

@@ -151,7 +151,7 @@ impl Reading {
         let user = replies.iter().nth_back(1).filter(|_| !is_in_data);
         let (seal, rules) = (user.and_then(sealed), user.and_then(installed_rules));
         let Some(Value::Array(values)) = replies.into_iter().next_back() else {
-            return Err(CallError::Server(
+            return Err(CallError::Failed(
                 "the server's reply to HMGET is not a list".into(),
             ));
         };
@@ -170,7 +170,8 @@ impl Reading {
         let (mut seals, mut rules) = (both(seal), both(rules));
         if is_in_data {
             if seals.hash.take().is_some_and(|seal| seal != data::SEAL) {
-                return Err(CallError::Unsupported(data::OTHER_FENCE.into()));
+                let text = format!("{}: {}", data::OTHER_FENCE, data::OTHER_FENCE_REMEDY);
+                return Err(CallError::Unsupported(text));
             }
             rules.user.clone_from(&rules.hash);
         }
@@ -217,5 +218,5 @@ fn parse_marks(
         )),
     };
     let marks: Result<_, Damaged> = values.map(mark).collect();
-    marks.map_err(|error| CallError::Server(error.to_string()))
+    marks.map_err(|error| CallError::Failed(error.to_string()))
 }

@@ -114,7 +114,7 @@ pub(crate) async fn reachable_replicas(config: &RedisConfig) -> Outcome<Vec<Find
         let reason = match error {
             InstallError::Call(CallError::NotInstalled { reason, .. }) => reason,
             // A server without any users is in protected mode by default.
-            InstallError::Call(CallError::Server(reason)) if reason.starts_with("DENIED") => reason,
+            InstallError::Call(CallError::Server(it)) if it.has_code("DENIED") => it.message,
             _ => continue,
         };
         let what = format!(

@@ -6,7 +6,7 @@ use super::replay::Replay;
 use super::report::Report;
 use super::{preflight, support};
 use crate::backend::redis::fence::data::table::Table;
-use crate::backend::redis::fence::data::{OTHER_FENCE, SEAL, WATCH_PREFIX};
+use crate::backend::redis::fence::data::{OTHER_FENCE, OTHER_FENCE_REMEDY, SEAL, WATCH_PREFIX};
 use crate::backend::redis::fence::primary;
 use crate::backend::redis::fence::profile::Profile;
 use crate::backend::redis::fence::state::{OTHER_RULES, OTHER_RULES_REMEDY};
@@ -25,7 +25,7 @@ pub(crate) async fn install(
 ) -> Result<Vec<Finding>, InstallError> {
     let primary = primary::locate(config).await?;
     let mut own = Link::own(&primary).await?;
-    preflight::require(obstacle(&mut own, config).await?)?;
+    preflight::require(obstacle(&mut own, config).await?.map(|it| it.finding))?;
     let mut link = connect_by_url(&primary, admin).await?;
     link.ask(&installation(config)).await?;
     Ok(notes(&mut own).await?)
@@ -72,8 +72,8 @@ pub(crate) async fn check(link: &mut Link, config: &RedisConfig) -> Result<Repor
         ..Report::default()
     };
     if let Some(obstacle) = obstacle(link, config).await? {
-        report.is_inconclusive = obstacle.remedy.as_deref() == Some(RIGHTS);
-        report.findings.push(obstacle);
+        report.is_inconclusive = obstacle.is_refused_command;
+        report.findings.push(obstacle.finding);
         return Ok(report);
     }
     let rules = link.ask(&["HMGET", FENCE_KEY, "rules"]).await?;
@@ -100,13 +100,29 @@ pub(crate) async fn check(link: &mut Link, config: &RedisConfig) -> Result<Repor
 pub(crate) const RIGHTS: &str = "in the provider's console, allow the gateway's \
     user INFO, @transaction, @read and @write on the keys `lockd:fence` and `{lockd:fence}:*`";
 
+/// A reason why a server cannot have the fence.
+struct Obstacle {
+    finding: Finding,
+    /// Whether the server refuses a command to the gateway's user.
+    is_refused_command: bool,
+}
+
+impl From<Finding> for Obstacle {
+    fn from(finding: Finding) -> Obstacle {
+        Obstacle {
+            finding,
+            is_refused_command: false,
+        }
+    }
+}
+
 /// Returns the first reason why this server cannot have the fence.
-async fn obstacle(link: &mut Link, config: &RedisConfig) -> Result<Option<Finding>, CallError> {
+async fn obstacle(link: &mut Link, config: &RedisConfig) -> Result<Option<Obstacle>, CallError> {
     if let Some(finding) = support::kind_of_server(link, config).await? {
-        return Ok(Some(finding));
+        return Ok(Some(finding.into()));
     }
     if let Some(finding) = support::role(link).await? {
-        return Ok(Some(finding));
+        return Ok(Some(finding.into()));
     }
     // Probe commands in a transaction that is never executed: the server checks that they exist and
     // are allowed when it queues them.
@@ -126,18 +142,21 @@ async fn obstacle(link: &mut Link, config: &RedisConfig) -> Result<Option<Findin
     probe.add(&["DEL", &key]);
     probe.add(&["DISCARD"]);
     match first_refusal(link, &probe).await? {
-        None => other_fence(link).await,
+        None => Ok(other_fence(link).await?.map(Obstacle::from)),
         refusal => Ok(refusal),
     }
 }
 
 /// Reports a command that the server lacks or forbids. Errors such as `OOM` are temporary.
-async fn first_refusal(link: &mut Link, probe: &Batch) -> Result<Option<Finding>, CallError> {
+async fn first_refusal(link: &mut Link, probe: &Batch) -> Result<Option<Obstacle>, CallError> {
     let replies = link.send(probe).await?;
     Ok(replies.iter().find_map(|reply| match reply {
         Value::Error(text) if text.starts_with("NOPERM") || text.starts_with("ERR") => {
             let what = format!("the server refuses a command that the fence needs ({text})");
-            Some(Finding::problem(what, RIGHTS))
+            Some(Obstacle {
+                finding: Finding::problem(what, RIGHTS),
+                is_refused_command: true,
+            })
         }
         _ => None,
     }))
@@ -146,9 +165,8 @@ async fn first_refusal(link: &mut Link, probe: &Batch) -> Result<Option<Finding>
 async fn other_fence(link: &mut Link) -> Result<Option<Finding>, CallError> {
     let seal = link.ask(&["HMGET", FENCE_KEY, "seal"]).await?;
     let seal = seal.items().first().and_then(Value::text);
-    let (what, remedy) = OTHER_FENCE.split_once(": ").unwrap_or_default();
     let is_other = seal.is_some_and(|seal| seal != SEAL);
-    Ok(is_other.then(|| Finding::problem(what, remedy)))
+    Ok(is_other.then(|| Finding::problem(OTHER_FENCE, OTHER_FENCE_REMEDY)))
 }
 
 async fn notes(link: &mut Link) -> Result<Vec<Finding>, CallError> {

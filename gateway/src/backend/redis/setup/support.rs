@@ -88,7 +88,7 @@ pub(crate) async fn access_list(link: &mut Link) -> Result<Option<Finding>, Call
     let mut probe = Batch::default();
     probe.add(&["ACL", "SETUSER", "lockd:probe", "invalid"]);
     let Some(Value::Error(error)) = link.send(&probe).await?.pop() else {
-        return Err(CallError::Server(
+        return Err(CallError::Failed(
             "the server accepted an invalid rule in ACL SETUSER, so its access list cannot serve \
              as a fence"
                 .into(),

@@ -13,7 +13,7 @@ use crate::config::RedisConfig;
 use crate::limits::ADMIN_REPLY_BYTES_MAX;
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
-use crate::net::upstream::{CallError, Target};
+use crate::net::upstream::{CallError, ErrorReply, Target};
 use crate::net::wire::Location;
 
 impl From<std::io::Error> for CallError {
@@ -175,7 +175,7 @@ impl Link {
             _ if !link.received.is_empty() => Err(Malformed.into()),
             Value::Error(text) if text.starts_with("NOAUTH") => Ok(Some(link.stream)),
             // The user `default` may lack this command, and have others.
-            Value::Error(text) if !text.starts_with("NOPERM") => Err(CallError::Server(text)),
+            Value::Error(text) if !text.starts_with("NOPERM") => Err(CallError::of_redis(&text)),
             _ => Ok(None),
         }
     }
@@ -277,7 +277,7 @@ impl Link {
 fn why_closed(replies: &[Value]) -> Option<CallError> {
     match replies {
         [Value::Error(text)] if text.starts_with("ERR max number of clients") => {
-            Some(CallError::Server(text.clone()))
+            Some(CallError::of_redis(text))
         }
         _ => None,
     }
@@ -285,9 +285,11 @@ fn why_closed(replies: &[Value]) -> Option<CallError> {
 
 /// Whether an error reply reports a state of the server that passes. The connection is still usable
 /// after such a reply.
-pub(crate) fn is_temporary(text: &str) -> bool {
-    let code = text.split_ascii_whitespace().next().unwrap_or_default();
-    matches!(code, "OOM" | "BUSY" | "MISCONF" | "NOREPLICAS")
+pub(crate) fn is_temporary(reply: &ErrorReply) -> bool {
+    matches!(
+        reply.code.as_str(),
+        "OOM" | "BUSY" | "MISCONF" | "NOREPLICAS"
+    )
 }
 
 /// Whether an error reply reports a refused login or a missing right.
@@ -303,7 +305,7 @@ pub(crate) fn refused(reply: &Value) -> Result<(), CallError> {
             what: "the gateway's user may not use the fence",
             reason: text.clone(),
         }),
-        Value::Error(text) => Err(CallError::Server(text.clone())),
+        Value::Error(text) => Err(CallError::of_redis(text)),
         _ => Ok(()),
     }
 }

@@ -106,7 +106,7 @@ async fn view(node: &RedisConfig, sentinel: &SentinelConfig) -> Result<View, Cal
     let replies = link.send(&batch).await?;
     replies.iter().try_for_each(refused)?;
     parse(&replies).ok_or_else(|| {
-        CallError::Server(
+        CallError::Failed(
             "Sentinel's answer cannot be understood; check `sentinels` and `master` in [redis]"
                 .into(),
         )

@@ -98,7 +98,7 @@ impl Topology for World {
             let address = last_byte(address.unwrap());
             match self.server(address).1 {
                 Door::Open => Ok(Box::new(Connection(self.clone(), address)) as Box<dyn Prober>),
-                Door::Full => Err(CallError::Server("too many clients".into())),
+                Door::Full => Err(CallError::coded("too many clients", "53300")),
                 door => Err(CallError::Unreachable {
                     address: endpoint.to_string(),
                     reason: String::new(),
@@ -136,7 +136,7 @@ async fn chosen(survey: &mut Survey, is_suspected: bool) -> String {
             format!("{incarnation}{}", last_byte(address.unwrap()))
         }
         Choice::Several(_) => "several".into(),
-        Choice::Standbys(_) | Choice::Refused(_) | Choice::Unreachable(_) => "none".into(),
+        Choice::Standbys(_) | Choice::Refused(..) | Choice::Unreachable(_) => "none".into(),
     }
 }
 

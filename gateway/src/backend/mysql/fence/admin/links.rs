@@ -19,7 +19,7 @@ use crate::backend::mysql::wire::connection::{
 use crate::config::MysqlConfig;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::pool::{Loan, Pool, Retention};
-use crate::net::upstream::{CallError, STILL_RUNNING};
+use crate::net::upstream::CallError;
 
 /// The maximum number of attempts for one call of a stored procedure.
 const ATTEMPTS_MAX: usize = 3;
@@ -271,8 +271,8 @@ fn logs_in_alike(one: &MysqlConfig, other: &MysqlConfig) -> bool {
 }
 
 fn does_not_end(connection: u64) -> CallError {
-    CallError::Server(format!(
-        "the gateway's earlier connection {connection} {STILL_RUNNING}, and could \
-         not be terminated; if this persists, run KILL {connection} as an administrator"
-    ))
+    CallError::StillRunning {
+        connection: connection.to_string(),
+        statement: format!("KILL {connection}"),
+    }
 }

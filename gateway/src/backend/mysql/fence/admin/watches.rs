@@ -199,7 +199,7 @@ fn reason_to_release(row: &Row) -> Result<Option<Refusal>, CallError> {
         let reason = "the fence has lost this session's tickets; present them again";
         return Ok(Some(Refusal::Unavailable(reason.into())));
     };
-    let lock = LockName::from_bytes(&lock).map_err(|error| CallError::Server(error.to_string()))?;
+    let lock = LockName::from_bytes(&lock).map_err(|error| CallError::Failed(error.to_string()))?;
     let presented = token(field(row, 2)?);
     let needed = field::<Option<i64>>(row, 3)?.map(token);
     Ok((needed > Some(presented)).then_some(Refusal::Stale {

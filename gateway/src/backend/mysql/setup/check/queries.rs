@@ -53,7 +53,7 @@ impl Checked {
         let sets = in_time(&self.address, query).await?;
         // Results are matched by position, so a short answer would leave tables unchecked.
         if sets.len() != requests.len() {
-            return Err(CallError::Server(format!(
+            return Err(CallError::Failed(format!(
                 "fence.look_at_many returned {} results for {} requests; drop that procedure, and \
                  run `gateway install`",
                 sets.len(),

@@ -12,8 +12,8 @@ use crate::net::upstream::CallError;
 use crate::rules::{TableRule, rule_for};
 use crate::telemetry::findings::Finding;
 
-/// The suffix of an error message that a stored procedure has raised with SIGNAL.
-const SIGNALLED: &str = "[1644]";
+/// The code of an error that a stored procedure has raised with SIGNAL.
+const SIGNALLED: u16 = 1644;
 
 /// One table that a guard rule names.
 struct Named {
@@ -204,7 +204,7 @@ impl Checked {
     async fn key_type(&mut self, rule: &TableRule, column: &str) -> Outcome<()> {
         let sql = "call fence.check_column(?, ?, ?)";
         let reason = match self.rows(sql, (&rule.schema, &rule.table, column)).await {
-            Err(CallError::Server(reason)) if reason.ends_with(SIGNALLED) => reason,
+            Err(CallError::Server(reply)) if reply.has_code(SIGNALLED) => reply.to_string(),
             checked => return checked.map(drop),
         };
         // A tenant that was dropped during the check must not stop the service for all others.

@@ -20,7 +20,7 @@ use crate::backend::postgres::fence::incarnation::{self, Incarnation};
 use crate::config::PostgresConfig;
 use crate::limits::{ADMIN_CALL_TIMEOUT, ADMIN_CONNECTIONS_MAX, HOSTS_MAX, RECONNECT_PAUSE};
 use crate::net::pool::Retention;
-use crate::net::upstream::{CallError, STILL_RUNNING};
+use crate::net::upstream::CallError;
 
 /// The links to one server. `Admin::link` chooses one for each call.
 pub(super) struct Links {
@@ -259,11 +259,10 @@ async fn retire(
     let Backend { pid, started, .. } = earlier;
     match get(&connected.ask(Call::Retire, &[pid, started]).await?, 0)? {
         true => Ok(()),
-        false => Err(CallError::Server(format!(
-            "the gateway's earlier connection (backend {pid}) {STILL_RUNNING}, and \
-             could not be terminated; if this persists, run pg_terminate_backend({pid}) as an \
-             administrator"
-        ))),
+        false => Err(CallError::StillRunning {
+            connection: format!("(backend {pid})"),
+            statement: format!("pg_terminate_backend({pid})"),
+        }),
     }
 }
 

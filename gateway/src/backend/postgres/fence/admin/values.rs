@@ -35,9 +35,17 @@ pub(crate) fn server_error(error: &tokio_postgres::Error) -> CallError {
         Some(reason) if *reason.code() == SqlState::CANNOT_CONNECT_NOW => {
             CallError::Broken(reason.message().to_owned())
         }
-        Some(reason) => CallError::coded(reason.message(), reason.code().code(), reason.hint()),
+        Some(reason) => {
+            CallError::coded(reason.message(), reason.code().code()).with_hint(reason.hint())
+        }
         None => CallError::Broken(with_sources(error)),
     }
+}
+
+/// Whether the server has asked for a password, and the driver has none. The driver has no error
+/// kind for this.
+pub(crate) fn lacks_password(error: &tokio_postgres::Error) -> bool {
+    std::error::Error::source(error).is_some_and(|cause| cause.to_string() == "password missing")
 }
 
 fn with_sources(error: &dyn std::error::Error) -> String {
@@ -57,7 +65,7 @@ pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
     column: usize,
 ) -> Result<T, CallError> {
     row.try_get(column)
-        .map_err(|error| CallError::Server(with_sources(&error)))
+        .map_err(|error| CallError::Failed(with_sources(&error)))
 }
 
 /// Reads a row of `fence.marks`.

@@ -38,6 +38,10 @@ const TREES: &str = "
       left join stray s on s.inhrelid = t.oid
      order by 1, 3";
 
+/// The start of the result of `fence.unusable_column` for a missing column. Installed fences return
+/// only a text, so these words must not change.
+const NO_COLUMN: &str = "it has no column";
+
 /// Lists the rules that `gateway install` has applied, for any configuration.
 const INSTALLED: &str =
     "select r ->> 'schema', r ->> 'table' from jsonb_array_elements(fence.rules()) r";
@@ -281,7 +285,7 @@ impl Checked {
             let lock = rule.lock.to_string();
             let what = format!("the rows of {name} cannot have the locks {lock:?}: {unusable}");
             let remedy = "use other columns for the lock's name in the guard rule";
-            if unusable.starts_with("it has no column") {
+            if unusable.starts_with(NO_COLUMN) {
                 // A missing key column lets no stale write through, because the trigger then fails
                 // on every write.
                 self.harmless(what, remedy);

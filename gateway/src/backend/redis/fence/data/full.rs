@@ -71,7 +71,7 @@ pub(crate) async fn change_fence(
     let mut script = Batch::default();
     script.add(&words);
     match link.send(&script).await?.pop() {
-        Some(Value::Error(text)) => Err(CallError::Server(format!(
+        Some(Value::Error(text)) => Err(CallError::Failed(format!(
             "Redis is out of memory, and refuses the script that the gateway then needs to admit \
              tickets ({text}); free memory, or allow the gateway's user EVAL"
         ))),
