@@ -69,7 +69,7 @@ pub trait Cell: Send + Sync {
     fn draw(&self) -> Answer<'_, Token>;
 
     /// Waits for a lock for as long as it takes, and holds it for the gateway itself.
-    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>>;
+    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn OwnLock>>;
 }
 
 /// Returns the refusal of a claim that the lock service does not confirm.
@@ -92,7 +92,7 @@ pub trait Witness: Send + Sync {
 }
 
 /// A lock that the gateway itself holds. Released on drop.
-pub trait Hold: Send + Sync {
+pub trait OwnLock: Send + Sync {
     /// Returns a token no lower than any granted before this lock: usually the grant's own.
     fn token(&self) -> Token;
 
@@ -124,16 +124,16 @@ impl Cell for StaticCell {
         Box::pin(async move { Ok(self.newest) })
     }
 
-    fn hold<'a>(&'a self, _lock: &'a LockName) -> Answer<'a, Box<dyn Hold>> {
-        let hold: Box<dyn Hold> = Box::new(StaticHold(self.newest));
+    fn hold<'a>(&'a self, _lock: &'a LockName) -> Answer<'a, Box<dyn OwnLock>> {
+        let hold: Box<dyn OwnLock> = Box::new(StaticLock(self.newest));
         Box::pin(async move { Ok(hold) })
     }
 }
 
 /// A lock that is never lost, for tests.
-struct StaticHold(Token);
+struct StaticLock(Token);
 
-impl Hold for StaticHold {
+impl OwnLock for StaticLock {
     fn token(&self) -> Token {
         self.0
     }

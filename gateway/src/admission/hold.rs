@@ -23,9 +23,9 @@ use crate::net::tasks::Boxed;
 
 /// Decides whether a session's input may reach the server.
 #[derive(Default)]
-pub(crate) struct Hold(Option<Box<Wait>>);
+pub(crate) struct InputHold(Option<Box<Wait>>);
 
-impl Hold {
+impl InputHold {
     /// Returns whether the session's input must wait, and keeps `legs` from writing it if so. Call
     /// this before each write, with whether the legs have input that needs a check. After a refusal
     /// the session must end and discard its input, which the server would still accept.

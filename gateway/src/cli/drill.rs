@@ -324,7 +324,7 @@ impl<'a> Drill<'a> {
                 }
                 self.skipped += 1;
             }
-            held.hold.release();
+            held.delay.release();
             if held.candidate.summary.guess != Guess::None {
                 self.last_write = Some((held.candidate.summary.name, held.answer));
             }
@@ -394,7 +394,7 @@ impl<'a> Drill<'a> {
         ));
         report("delivering the write, and resuming the job");
         run.lose_lock();
-        held.hold.release();
+        held.delay.release();
         run.job.resume();
         let end = run.undisturbed().await;
         report(end.map_err(|error| error.to_string())?);

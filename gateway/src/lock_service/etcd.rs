@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 
 use self::link::Link;
 use self::ticket::Ticket;
-use super::{Answer, Cell, CellError, Hold, Witness};
+use super::{Answer, Cell, CellError, OwnLock, Witness};
 use crate::config::LockServers;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::VerifiedTicket;
@@ -168,7 +168,7 @@ impl Cell for EtcdCell {
         })
     }
 
-    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>> {
+    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn OwnLock>> {
         Box::pin(hold::hold(self.clone(), lock))
     }
 }

@@ -16,7 +16,7 @@ use lockd_runtime::reload::Reloads;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-use super::{Answer, Cell, CellError, Hold, ended};
+use super::{Answer, Cell, CellError, OwnLock, ended};
 use crate::fence::refusal::{BadTicket, Refusal};
 use crate::fence::set::VerifiedTicket;
 use crate::limits::ACTIVE_TTL;
@@ -149,7 +149,7 @@ impl Cell for LockdCell {
         Box::pin(async move { newest(self.client().await?).await })
     }
 
-    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>> {
+    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn OwnLock>> {
         Box::pin(async move {
             let client = self.client().await?;
             let session = client
@@ -165,7 +165,7 @@ impl Cell for LockdCell {
                 // cannot be compared with those of other cells.
                 Some(_) => newest(client).await?,
             };
-            let hold: Box<dyn Hold> = Box::new(Held {
+            let hold: Box<dyn OwnLock> = Box::new(Held {
                 guard,
                 above,
                 _session: session,
@@ -182,7 +182,7 @@ struct Held {
     _session: Client,
 }
 
-impl Hold for Held {
+impl OwnLock for Held {
     fn token(&self) -> Token {
         self.above
     }

@@ -10,7 +10,7 @@ use lockd_protocol::types::Token;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::{CellError, Hold};
+use super::{CellError, OwnLock};
 use crate::limits::{ACTIVE_TTL, HOLD_RENEWALS_PER_TTL, HOLD_WAIT_PAUSE};
 use crate::net::tasks;
 use crate::net::tasks::Boxed;
@@ -50,7 +50,7 @@ struct Held {
 pub(super) async fn hold<P: QueuePlace>(
     place: P,
     mut until: Time,
-) -> Result<Box<dyn Hold>, CellError> {
+) -> Result<Box<dyn OwnLock>, CellError> {
     loop {
         // Use a fresh token, not the number of this gateway's queue entry: other gateways have
         // admitted higher tokens during the wait.
@@ -98,7 +98,7 @@ async fn keep<P: QueuePlace>(place: P, mut until: Time, state: watch::Sender<Sta
     state.send_replace(State::Lost(lost));
 }
 
-impl Hold for Held {
+impl OwnLock for Held {
     fn token(&self) -> Token {
         self.token
     }

@@ -22,7 +22,7 @@ use lockd_protocol::types::{LockName, Token};
 use self::message::{Children, Garbled, Reply, Request};
 use self::session::{Ensemble, Session, barrier};
 use self::ticket::Ticket;
-use super::{Answer, Cell, CellError, Hold, Witness};
+use super::{Answer, Cell, CellError, OwnLock, Witness};
 use crate::config::ZookeeperConfig;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::VerifiedTicket;
@@ -141,7 +141,7 @@ impl Cell for ZookeeperCell {
         })
     }
 
-    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>> {
+    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn OwnLock>> {
         let ensemble = Arc::clone(self.0.session.ensemble());
         Box::pin(hold::hold(ensemble, self.path(lock)))
     }

@@ -7,7 +7,7 @@ use lockd_protocol::types::LockName;
 
 use super::lanes::Lanes;
 use crate::limits::ACTIVE_PAUSE;
-use crate::lock_service::{Cell, Hold};
+use crate::lock_service::{Cell, OwnLock};
 
 /// A guard that marks the gateway inactive when it is dropped, including when the gateway stops
 /// serving.
@@ -25,7 +25,7 @@ pub(super) async fn stay(lanes: &Lanes, cell: &dyn Cell, lock: &LockName) {
     loop {
         match cell.hold(lock).await {
             Ok(hold) => {
-                let hold: Arc<dyn Hold> = Arc::from(hold);
+                let hold: Arc<dyn OwnLock> = Arc::from(hold);
                 tracing::info!(
                     %lock,
                     token = %hold.token(),

@@ -15,7 +15,7 @@ use crate::fence::order::{Order, Quarantine, RequestId, Verdict};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::STANDBY_RETRY_SECONDS;
-use crate::lock_service::{Cell, Hold};
+use crate::lock_service::{Cell, OwnLock};
 use crate::telemetry::Telemetry;
 
 /// One gateway's ordering state: for each lock, its mark and its unfinished writes.
@@ -37,7 +37,7 @@ struct State {
 }
 
 struct Active {
-    hold: Arc<dyn Hold>,
+    hold: Arc<dyn OwnLock>,
     order: Order,
     /// A channel that closes when this gateway becomes inactive.
     ended: watch::Sender<()>,
@@ -124,7 +124,7 @@ impl Lanes {
     }
 
     /// Marks this gateway active, in a new era.
-    pub(super) fn begin(&self, hold: Arc<dyn Hold>) {
+    pub(super) fn begin(&self, hold: Arc<dyn OwnLock>) {
         let mut state = self.state();
         state.era += 1;
         let order = Order::begin(Era(state.era), hold.token(), self.settle, self.now());
@@ -259,7 +259,7 @@ struct Admitting<'a> {
 
 /// The lock that makes this gateway the active one, and a channel that closes when it becomes
 /// inactive.
-type Held = (Arc<dyn Hold>, watch::Receiver<()>);
+type Held = (Arc<dyn OwnLock>, watch::Receiver<()>);
 
 impl Fence for Admitting<'_> {
     type Session = ();

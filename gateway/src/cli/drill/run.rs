@@ -170,7 +170,7 @@ impl<'a> Run<'a> {
         let deadline = self.deadline();
         loop {
             match self.next(deadline).await? {
-                Event::Statement(held) => held.hold.release(),
+                Event::Statement(held) => held.delay.release(),
                 Event::End(end) => return Ok(end),
             }
         }
@@ -218,7 +218,7 @@ impl<'a> Run<'a> {
             tokio::select! {
                 Ok((client, _)) = self.stage.listener.accept() => self.claim(client).await,
                 Some(report) = self.reports.recv() => if let Some(held) = self.record(report) {
-                    held.hold.release();
+                    held.delay.release();
                 },
                 Some(_) = self.taps.join_next() => {}
                 () = sleep(POLL_INTERVAL) => {}

@@ -36,7 +36,7 @@ pub(super) enum Report {
 /// A statement that the job has sent, and that the gateway has not seen yet.
 pub(super) struct Held {
     pub(super) candidate: Candidate,
-    pub(super) hold: Hold,
+    pub(super) delay: Delay,
     pub(super) answer: oneshot::Receiver<Answer>,
 }
 
@@ -73,9 +73,9 @@ impl Candidate {
 }
 
 /// Keeps a statement from the gateway. Dropping it discards the statement and ends the connection.
-pub(super) struct Hold(oneshot::Sender<()>);
+pub(super) struct Delay(oneshot::Sender<()>);
 
-impl Hold {
+impl Delay {
     /// Delivers the statement, unless its connection has ended meanwhile.
     pub(super) fn release(self) {
         let _ = self.0.send(());
@@ -119,10 +119,10 @@ impl Observer {
         candidate: Candidate,
         answer: oneshot::Receiver<Answer>,
     ) -> bool {
-        let (hold, released) = oneshot::channel();
+        let (release, released) = oneshot::channel();
         let held = Held {
             candidate,
-            hold: Hold(hold),
+            delay: Delay(release),
             answer,
         };
         self.reports.send(Report::Statement(held)).is_ok() && released.await.is_ok()

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::{EtcdCell, encoded, number};
 use crate::limits::ACTIVE_TTL;
 use crate::lock_service::place::{self, QueuePlace};
-use crate::lock_service::{CellError, Hold};
+use crate::lock_service::{CellError, OwnLock};
 
 /// The gateway's etcd key under a lock's name, which exists as long as its lease is renewed.
 struct OwnKey {
@@ -44,7 +44,7 @@ struct Renewal {
 }
 
 /// Waits for the lock for as long as it takes.
-pub(super) async fn hold(etcd: EtcdCell, lock: &LockName) -> Result<Box<dyn Hold>, CellError> {
+pub(super) async fn hold(etcd: EtcdCell, lock: &LockName) -> Result<Box<dyn OwnLock>, CellError> {
     let asked = now();
     let question = json!({ "TTL": ACTIVE_TTL.as_secs().to_string() });
     let granted: Granted = etcd.ask("lease/grant", &question).await?;

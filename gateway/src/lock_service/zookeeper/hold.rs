@@ -10,7 +10,7 @@ use super::message::{Kind, Refused, Reply, Request};
 use super::session::{Ensemble, Session, barrier};
 use crate::limits::ACTIVE_TTL;
 use crate::lock_service::place::{self, QueuePlace};
-use crate::lock_service::{CellError, Hold};
+use crate::lock_service::{CellError, OwnLock};
 
 /// The share of a session's timeout that the gateway relies on, in thirds. A server reports its
 /// live sessions to the leader only twice a tick, and a timeout is at least two ticks.
@@ -29,7 +29,7 @@ struct Node {
 pub(super) async fn hold(
     ensemble: Arc<Ensemble>,
     lock: String,
-) -> Result<Box<dyn Hold>, CellError> {
+) -> Result<Box<dyn OwnLock>, CellError> {
     let has_credentials = ensemble.has_credentials();
     let place = Node {
         session: Arc::new(Session::new(ensemble, ACTIVE_TTL, false)),

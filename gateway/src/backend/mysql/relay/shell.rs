@@ -11,7 +11,7 @@ use tokio::time::{Instant, Sleep};
 use super::lifetime::Input;
 use super::tenants::Tenants;
 use super::{Answer, Earlier, Event, Options, Phase, Registration, Relay, Request};
-use crate::admission::hold::{Budget, Hold};
+use crate::admission::hold::{Budget, InputHold};
 use crate::admission::login::UserName;
 use crate::backend::mysql::fence::admin::Purpose;
 use crate::backend::mysql::fence::session::Session;
@@ -33,7 +33,7 @@ pub(crate) struct Shell {
     legs: Legs,
     relay: Relay,
     session: Session,
-    hold: Hold,
+    hold: InputHold,
     /// The limits of the wait for the answer to the gateway's latest own command.
     own_budget: Budget,
     findings: Changes,
@@ -75,7 +75,7 @@ impl Shell {
         relay.tenants.set_unguarded(&findings.open_tenants());
         Shell {
             legs: Legs::new(authenticated.client, authenticated.server).tolerating_closed_window(),
-            hold: Hold::default(),
+            hold: InputHold::default(),
             own_budget: Budget::start(),
             relay,
             session,

@@ -15,7 +15,7 @@ use super::cancels::{Cause, Waiting};
 use super::expected::Position;
 use super::own_messages::TWO_PHASE;
 use super::{Answer, CANCELLED, Event, Options, Passes, Phase, Relay, Request};
-use crate::admission::hold::Hold;
+use crate::admission::hold::InputHold;
 use crate::backend::postgres::cancel_requests::Watch;
 use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
@@ -39,7 +39,7 @@ pub(crate) struct Shell {
     legs: Legs,
     relay: Relay,
     session: Session,
-    hold: Hold,
+    hold: InputHold,
     /// The memory for a message that is read whole.
     share: Share,
     cancel_key: Vec<u8>,
@@ -81,7 +81,7 @@ impl Shell {
         relay.up.ration();
         Shell {
             legs: Legs::new(client, server).tolerating_closed_window(),
-            hold: Hold::default(),
+            hold: InputHold::default(),
             share: Share::new(session.gateway.admission_timeout),
             relay,
             session,
