@@ -60,7 +60,7 @@ use super::local_tickets::PIN;
 use super::own_messages::Denial;
 use super::transaction::{Pin, Progress, Savepoints, Status, Step, Transaction};
 use super::{Relay, Wait};
-use crate::backend::postgres::wire::messages::{raising_if, raising_refusal_if};
+use crate::backend::postgres::wire::messages::{raise, raise_refusal, raising_if};
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::fence::refusal::Refusal;
 
@@ -168,15 +168,12 @@ impl Relay {
         if may_lose_check && step.changes_setting() && state.progress == Progress::Snapshot {
             let is_read_only = "pg_catalog.current_setting('transaction_read_only')::boolean";
             let condition = format!("{KEEPS_SNAPSHOT} AND {is_read_only}");
-            statements.push(raising_refusal_if(&condition, &IN_READ_ONLY_SAVEPOINT));
+            let refuse = raise_refusal(&IN_READ_ONLY_SAVEPOINT);
+            statements.push(raising_if(&condition, &refuse));
         }
         if step == Step::Run(Kind::Lock) && state.has_early_snapshot {
-            statements.push(raising_if(
-                KEEPS_SNAPSHOT,
-                "FN005",
-                LOCK_AFTER_PIN,
-                LOCK_EARLIER,
-            ));
+            let refuse = raise("FN005", LOCK_AFTER_PIN, None, LOCK_EARLIER);
+            statements.push(raising_if(KEEPS_SNAPSHOT, &refuse));
         }
         statements
     }

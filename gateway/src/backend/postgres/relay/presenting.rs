@@ -253,10 +253,8 @@ impl Relay {
         let is_early = |pass: &str| self.early_passes.contains(pass);
         let is_late = state.progress == Progress::Snapshot && !passes.each().all(is_early);
         if is_late {
-            statements.push(messages::raising_refusal_if(
-                KEEPS_SNAPSHOT,
-                &AFTER_SNAPSHOT,
-            ));
+            let refuse = messages::raise_refusal(&AFTER_SNAPSHOT);
+            statements.push(messages::raising_if(KEEPS_SNAPSHOT, &refuse));
         }
         let is_read_only = self.read_only.as_ref().is_some_and(|it| it.is_closed());
         if is_read_only && state.status == Status::Open {

@@ -207,7 +207,7 @@ pub(crate) fn raising(code: &str, text: &str, detail: Option<&str>, hint: &str) 
 }
 
 /// Builds a PL/pgSQL `RAISE` statement.
-fn raise(code: &str, text: &str, detail: Option<&str>, hint: &str) -> String {
+pub(crate) fn raise(code: &str, text: &str, detail: Option<&str>, hint: &str) -> String {
     let mut body = format!("RAISE EXCEPTION USING ERRCODE = {}", literal(code));
     for (option, value) in [
         ("MESSAGE", Some(text)),
@@ -235,19 +235,13 @@ pub(crate) fn raising_refusal(refusal: &Refusal) -> String {
     do_block(&raise_refusal(refusal))
 }
 
-/// Builds a statement that raises a refusal of the fence if an SQL condition holds.
-pub(crate) fn raising_refusal_if(condition: &str, refusal: &Refusal) -> String {
-    let raise = raise_refusal(refusal);
+/// Builds a statement that runs a PL/pgSQL `RAISE` if an SQL condition holds.
+pub(crate) fn raising_if(condition: &str, raise: &str) -> String {
     do_block(&format!("IF {condition} THEN {raise}; END IF"))
 }
 
-/// Builds a statement that raises an error if an SQL condition holds.
-pub(crate) fn raising_if(condition: &str, code: &str, text: &str, hint: &str) -> String {
-    let raise = raise(code, text, None, hint);
-    do_block(&format!("IF {condition} THEN {raise}; END IF"))
-}
-
-fn raise_refusal(refusal: &Refusal) -> String {
+/// Builds the PL/pgSQL `RAISE` statement for a refusal of the fence.
+pub(crate) fn raise_refusal(refusal: &Refusal) -> String {
     raise(
         refusal.code(),
         &refusal.with_code(),
