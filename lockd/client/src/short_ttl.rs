@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-/// The number of round trips in the TTL that the client recommends. A third of that lease is
-/// enough for two round trips.
+/// The TTL that the client recommends, in round trips. The client waits a third of the lease for
+/// an answer, and an answer needs two round trips: one to the leader, and one between the nodes.
 const ROUND_TRIPS_PER_TTL: f64 = 7.0;
 
 /// The settings of a session whose Open or renewal was not answered in time.

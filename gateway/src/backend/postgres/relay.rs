@@ -97,7 +97,8 @@ pub(super) struct Options {
     pub(super) read_only: bool,
     /// The gateway is in transaction mode, so a pooler may share the server connection.
     pub(super) shares_backend: bool,
-    /// No pooler stands before the server, so prepared statements last as long as the session.
+    /// The session is connected to PostgreSQL without a pooler, so its prepared statements last
+    /// until it ends.
     pub(super) has_own_backend: bool,
     /// The user name or the start-up packet has locks, which fence all work of the session.
     pub(super) has_login: bool,

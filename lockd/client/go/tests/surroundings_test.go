@@ -1,4 +1,4 @@
-// Files as editors save them, and a cell that is far away.
+// Tests files with a byte order mark or indentation, and a TTL too short for the round trip.
 
 package tests
 

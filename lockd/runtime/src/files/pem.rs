@@ -70,7 +70,8 @@ fn damaged(error: &Error) -> String {
 pub(super) fn plain(pem: &[u8]) -> Result<String, String> {
     // Ignore invalid bytes, because certificate bundles may contain old comments in any encoding.
     let (text, _, _) = encoding_rs::UTF_8.decode(pem);
-    // DER contains NUL. So does UTF-16 that was appended to UTF-8, whose sections would be skipped.
+    // PEM has no NUL bytes. They indicate a binary format such as DER, or UTF-16 text appended to
+    // a UTF-8 file, whose sections the parser would silently skip.
     if text.contains('\0') {
         let error = "is not PEM, which is text that begins with -----BEGIN: `openssl x509`, `pkey` \
                      and `pkcs12` convert other formats";

@@ -1,4 +1,4 @@
-//! Files as editors save them, and values at the ends of their ranges.
+//! Tests input files with other encodings or line endings, and extreme sizes and durations.
 
 use std::fs;
 

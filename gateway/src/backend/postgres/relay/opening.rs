@@ -175,8 +175,9 @@ impl Relay {
         self.down.insert(answer);
     }
 
-    /// Presents and pins passes in one statement. A backend of the session's own keeps that
-    /// statement, because parsing it would add a sixth to its cost.
+    /// Sends one statement that sets `fence.ticket` to the transaction's passes and pins them.
+    /// Parsing adds a sixth to that statement's cost, so a session without a pooler prepares it
+    /// only once.
     fn send_ticket(&mut self, passes: Passes) {
         let text =
             || format!("select pg_catalog.set_config('fence.ticket', $1, true) where {PIN}($1)");

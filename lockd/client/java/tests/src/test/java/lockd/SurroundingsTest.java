@@ -11,7 +11,7 @@ import java.util.List;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
-/** Files as editors save them, the client's host, and a cell that is far away. */
+/** Tests the encodings of files, the reported host name, and a TTL too short for a round trip. */
 class SurroundingsTest {
   private static final List<String> FILES = List.of("key.pem", "cert.pem", "ca.pem", "client.toml");
 
