@@ -48,7 +48,8 @@ pub enum Rollback {
     /// The disk records fewer starts than its node reported earlier, so it was rolled back.
     #[error(
         "node {node} reports its start number {starts}, but had already reported number {known}: \
-         its data directory was copied or set back to an older state"
+         its data directory was copied or {} to an older state",
+        Rollback::PHRASE
     )]
     Starts {
         node: NodeId,
@@ -59,7 +60,8 @@ pub enum Rollback {
     /// The log on the disk has fewer writes than its node reported earlier, so it was rolled back.
     #[error(
         "node {node} started with {frames} writes in its log, and had {known} before: its disk was \
-         set back, or lost acknowledged writes"
+         {}, or lost acknowledged writes",
+        Rollback::PHRASE
     )]
     Log {
         node: NodeId,
@@ -67,6 +69,12 @@ pub enum Rollback {
         /// The number of frames (one per write) that the node reported earlier for its log.
         known: u64,
     },
+}
+
+impl Rollback {
+    /// The words that every message of a rollback contains. A node that finds them in a peer's
+    /// refusal never votes again. Released nodes send and expect them, so they must not change.
+    pub const PHRASE: &str = "set back";
 }
 
 impl PeerMemory {

@@ -112,7 +112,7 @@ impl PeerIncarnations {
 /// Returns whether a peer refused this node because this node's disk was rolled back. Released
 /// nodes use one error code for that and for an unknown disk, so only the text tells them apart.
 pub(super) fn is_rollback(reason: &str) -> bool {
-    reason.contains("set back")
+    reason.contains(paxos::Rollback::PHRASE)
 }
 
 fn refusal(code: VarInt, reason: String) -> Refusal {
@@ -214,6 +214,7 @@ mod tests {
         assert_eq!(refused(hello(2, 20, 7, 2), 50), Some(true), "fewer starts");
         assert_eq!(refused(hello(2, 20, 8, 2), 49), Some(true), "fewer writes");
         assert_eq!(refused(hello(2, 21, 8, 2), 50), Some(false));
+        assert!(is_rollback("its disk was set back"), "a released node");
     }
 
     #[test]
