@@ -14,7 +14,6 @@
 //! | `admitting` | raises marks and writes watch keys |
 //! | `full` | replaces transactions by scripts while the server is out of memory |
 //! | `table` | finds the keys that a command writes |
-//! | `setup` | `install`, `check` and `uninstall` |
 
 use lockd_protocol::types::LockName;
 
@@ -23,7 +22,6 @@ use crate::fence::set::VerifiedTicket;
 
 pub(crate) mod admitting;
 pub(crate) mod full;
-pub(crate) mod setup;
 pub(crate) mod table;
 
 /// The prefix of each watch key's name. The braces put these keys in the same cluster slot as the
@@ -35,9 +33,10 @@ pub(crate) const WATCH_PREFIX: &str = "{lockd:fence}:";
 pub(crate) const SEAL: &str = "data";
 
 pub(crate) const OTHER_FENCE: &str = "the server has the access-list fence (Redis ACLs), but the \
-                                      configuration asks for the data fence: run `gateway \
-                                      uninstall` with the configuration that installed it, or \
-                                      remove `fence = \"data\"`";
+    configuration asks for the data fence";
+
+pub(crate) const OTHER_FENCE_REMEDY: &str = "run `gateway uninstall` with the configuration that \
+    installed it, or remove `fence = \"data\"`";
 
 pub(crate) fn watch_key(lock: &LockName) -> String {
     format!("{WATCH_PREFIX}{lock}")
