@@ -8,6 +8,7 @@ pub mod flood;
 pub mod haproxy;
 pub mod http;
 pub(crate) mod jobs;
+mod live_cell;
 pub mod mysql;
 pub mod mysql_raw;
 pub mod pgbouncer;
@@ -20,6 +21,7 @@ pub mod stall;
 pub mod suite;
 pub mod tamper;
 pub(crate) mod trial;
+mod watched;
 pub mod zookeeper;
 
 use std::collections::HashSet;
@@ -46,7 +48,9 @@ use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 
 pub(crate) use self::fixture::tests;
-pub use self::fixture::{Fixture, serve};
+pub use self::fixture::{Fixture, serve, start_tls_server, store_settings};
+pub use self::live_cell::LiveCell;
+pub use self::watched::Watched;
 
 const CELL: CellId = CellId(*b"the test's cell!");
 

@@ -1,11 +1,12 @@
 //! A fenced database of any kind, and gateways in front of it.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use gateway::backend;
-use gateway::config::{Config, Upstream};
+use gateway::config::{Config, TlsFiles, Upstream};
 use gateway::lock_service::{Cell, StaticCell};
 use lockd_testbed::Server;
 use tempfile::TempDir;
@@ -14,13 +15,14 @@ use tokio::net::TcpListener;
 use super::mysql::MysqlBed;
 use super::{
     Bed, Connection, Database, Failure, GatewayConfig, GatewayProcess, Running, start_gateway,
-    start_server, ticket, verifier, write_client_config,
+    start_server, start_server_with, ticket, verifier, write_client_config,
 };
 
 /// Declares a test for each scenario, which is an `async fn(Database)`.
 ///
 /// `tests!(Mysql => module: a, b)` declares them in the calling module. `tests!(Postgres, Mysql: a,
-/// b)` declares the caller's own scenarios in a submodule for each database.
+/// b)` declares the caller's own scenarios in a submodule for each database. With `Mysql as
+/// in_mysql`, that submodule gets the name by which `cargo xtask` also runs it on MySQL.
 macro_rules! tests {
     ($kind:ident => $module:path: $($name:ident),+ $(,)?) => {$(
         #[tokio::test]
@@ -36,10 +38,13 @@ macro_rules! tests {
         }
     };
     (Postgres, Mysql: $($name:tt)+) => {
+        $crate::common::tests!(Postgres, Mysql as on_mariadb: $($name)+);
+    };
+    (Postgres, Mysql as $mysql:ident: $($name:tt)+) => {
         mod on_postgresql {
             $crate::common::tests!(Postgres => super: $($name)+);
         }
-        mod on_mariadb {
+        mod $mysql {
             $crate::common::tests!(Mysql => super: $($name)+);
         }
     };
@@ -104,6 +109,10 @@ impl Fixture {
     /// Returns the server, to stop or replace it. It must be the test's own.
     pub fn own_server(&mut self) -> &mut Server {
         Arc::get_mut(&mut self.server).expect("the server is shared")
+    }
+
+    pub fn server_address(&self) -> SocketAddr {
+        self.server.address().parse().unwrap()
     }
 
     /// Returns a lock's full name. MariaDB has one fence for all databases, so there it begins with
@@ -223,6 +232,15 @@ impl Fixture {
         self.sql(&sql).await.remove(0)
     }
 
+    /// Builds the query that counts a user's connections to the whole server.
+    pub fn connection_count_query(&self, user: &str) -> String {
+        let sessions = self.kind.choose(
+            "pg_stat_activity where usename",
+            "information_schema.processlist where user",
+        );
+        format!("select count(*) from {sessions} = '{user}'")
+    }
+
     pub async fn log_in(&self, user: &str, address: impl Display) -> Result<Connection, Failure> {
         Connection::open(&self.url(user, address)).await
     }
@@ -267,4 +285,35 @@ pub async fn serve(config: &Config, cell: Arc<dyn Cell>) -> Running {
         _ => panic!("not a database"),
     });
     Running { address, task }
+}
+
+/// Starts an SQL server that offers TLS, with copies of these files as `server.crt` and
+/// `server.key`. `settings` are further lines for PostgreSQL or flags for MariaDB, and `access` the
+/// first lines of `pg_hba.conf`.
+pub fn start_tls_server(
+    kind: Database,
+    tls: &TlsFiles,
+    settings: &[&str],
+    access: &[&str],
+) -> Server {
+    let files = [("server.crt", &tls.certificate), ("server.key", &tls.key)];
+    let files = files.map(|(name, file)| (name, std::fs::read(file).unwrap()));
+    if kind == Database::Mysql {
+        let flags = ["--ssl-cert={dir}/server.crt", "--ssl-key={dir}/server.key"];
+        return super::mysql::start_server_with(&[&flags, settings].concat(), &files);
+    }
+    start_server_with(|options| {
+        options.settings.push("ssl = on".into());
+        options
+            .settings
+            .extend(settings.iter().map(ToString::to_string));
+        options.access = access.iter().map(ToString::to_string).collect();
+        options.files = files.into();
+    })
+}
+
+/// Returns the settings of a gateway for the embedded store, without guard rules.
+pub fn store_settings() -> GatewayConfig {
+    let settings = GatewayConfig::parse("listen = '127.0.0.1:0'\nstore.data = 'data'");
+    settings.with_cell("client.toml".as_ref())
 }
