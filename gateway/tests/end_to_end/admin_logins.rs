@@ -7,11 +7,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::Arc;
 
-use crate::common::mysql::{MysqlBed, run_all};
 use crate::common::redis::{Client, RedisBed};
-use crate::common::{Bed, certificate, start_server, start_server_with};
+use crate::common::{Database, Fixture, GatewayConfig, certificate, start_tls_server};
 
 const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
 
@@ -51,23 +49,16 @@ fn uninstall(url: &str) -> [&str; 5] {
 #[tokio::test]
 async fn a_postgres_url_logs_in_exactly_when_psql_does() {
     let dir = tempfile::tempdir().unwrap();
-    let files = certificate(dir.path());
-    let server = start_server_with(|options| {
-        let tls = "ssl = on\nssl_cert_file = 'cert.pem'\nssl_key_file = 'key.pem'";
-        options.settings.push(tls.into());
-        for (name, file) in [("cert.pem", &files.certificate), ("key.pem", &files.key)] {
-            options.files.push((name, fs::read(file).unwrap()));
-        }
-        options.access = vec![
-            "hostssl all boss 127.0.0.1/32 scram-sha-256".into(),
-            "host all boss 127.0.0.1/32 reject".into(),
-        ];
-    });
-    let bed = Bed::on(Arc::new(server)).await;
-    let boss = "create role boss login superuser password 'p:w'";
-    bed.admin().await.batch_execute(boss).await.unwrap();
+    let access = [
+        "hostssl all boss 127.0.0.1/32 scram-sha-256",
+        "host all boss 127.0.0.1/32 reject",
+    ];
+    let server = start_tls_server(Database::Postgres, &certificate(dir.path()), &[], &access);
+    let bed = Fixture::on(Database::Postgres, server).await;
+    bed.sql("create role boss login superuser password 'p:w'")
+        .await;
     let (home, port) = (dir.path(), bed.server.port());
-    write(&home.join("gateway.toml"), &bed.config_text(), 0o600);
+    bed.settings().write(home);
     let entries = format!(
         "*:1:*:*:wrong\n127.0.0.1:{port}:{}:boss:p\\:w",
         bed.database
@@ -115,12 +106,12 @@ async fn a_postgres_url_logs_in_exactly_when_psql_does() {
 
 #[tokio::test]
 async fn a_mysql_password_comes_from_an_option_file_or_else_the_environment() {
-    let bed = MysqlBed::alone().await;
+    let bed = Fixture::alone(Database::Mysql).await;
     let create = "create user boss@'%' identified by 'p#w'";
     let grant = "grant all on *.* to boss@'%' with grant option";
-    run_all(&mut bed.admin().await, &[create, grant]).await;
+    bed.admin().await.run_all(&[create, grant]).await;
     let home = bed.dir.path();
-    write(&home.join("gateway.toml"), &bed.config_text(), 0o600);
+    bed.settings().write(home);
     let right = "[client]\npassword = \"p#w\" # comment";
     for (user, file, mode, variable, works) in [
         ("boss", "", 0o600, "p#w", true),
@@ -143,7 +134,7 @@ async fn a_mysql_password_comes_from_an_option_file_or_else_the_environment() {
 async fn a_redis_password_comes_from_the_environment() {
     let bed = RedisBed::new().await;
     let home = bed.dir.path();
-    write(&home.join("gateway.toml"), &bed.config_text(), 0o600);
+    bed.settings().write(home);
     let words = uninstall("redis://root@127.0.0.1");
     assert!(
         run(home, &[], &words)
@@ -157,8 +148,8 @@ async fn a_redis_password_comes_from_the_environment() {
 
 /// Runs `install` without `--admin` and with each URL, and `uninstall` with the first. Each must
 /// exit with code 1, and ask for `--admin`.
-fn assert_asks_for_an_administrator(home: &Path, config: &str, urls: &[String]) {
-    write(&home.join("gateway.toml"), config, 0o600);
+fn assert_asks_for_an_administrator(home: &Path, settings: &GatewayConfig, urls: &[String]) {
+    settings.write(home);
     let install = [GATEWAY, "install", "--config=gateway.toml"];
     let mut commands = vec![install.to_vec()];
     for url in urls {
@@ -176,23 +167,23 @@ fn assert_asks_for_an_administrator(home: &Path, config: &str, urls: &[String]) 
 
 #[tokio::test]
 async fn a_postgres_role_without_rights_is_asked_for_an_administrator() {
-    let bed = Bed::on(Arc::new(start_server())).await;
+    let bed = Fixture::alone(Database::Postgres).await;
     let urls = [bed.server.url("app", &bed.database)];
-    assert_asks_for_an_administrator(bed.dir.path(), &bed.config_text(), &urls);
+    assert_asks_for_an_administrator(bed.dir.path(), &bed.settings(), &urls);
 }
 
 #[tokio::test]
 async fn a_mysql_account_without_rights_is_asked_for_an_administrator() {
-    let bed = MysqlBed::alone().await;
+    let bed = Fixture::alone(Database::Mysql).await;
     // This account can do everything except pass on its global rights.
     let weak = [
         "create user weak@'%'",
         "grant all on *.* to weak@'%'",
         "grant all on fence.* to weak@'%' with grant option",
     ];
-    run_all(&mut bed.admin().await, &weak).await;
+    bed.admin().await.run_all(&weak).await;
     let urls = ["app", "weak"].map(|user| bed.server.url(user, ""));
-    assert_asks_for_an_administrator(bed.dir.path(), &bed.config_text(), &urls);
+    assert_asks_for_an_administrator(bed.dir.path(), &bed.settings(), &urls);
 }
 
 #[tokio::test]
@@ -204,7 +195,7 @@ async fn a_redis_user_without_rights_is_asked_for_an_administrator() {
         assert_eq!(anybody.ask(&create).await, "+OK");
     }
     let urls = ["reader", "watcher"].map(|user| format!("redis://{user}:pw@127.0.0.1"));
-    assert_asks_for_an_administrator(bed.dir.path(), &bed.config_text(), &urls);
+    assert_asks_for_an_administrator(bed.dir.path(), &bed.settings(), &urls);
 }
 
 #[test]
@@ -237,7 +228,8 @@ fn a_usage_error_does_not_repeat_a_connection_string() {
 
 #[tokio::test]
 async fn a_login_at_another_kind_of_server_names_the_address() {
-    let (postgres, mysql) = (Bed::new().await, MysqlBed::new().await);
+    let postgres = Fixture::new(Database::Postgres).await;
+    let mysql = Fixture::new(Database::Mysql).await;
     for (kind, server) in [("mysql", &postgres.server), ("postgres", &mysql.server)] {
         let address = server.address();
         let flag = format!("--{kind}={kind}://boss:secret@{address}/shop");

@@ -143,12 +143,10 @@ impl Monitored {
         let addresses = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.3:{port}")));
         let options = lockd_testbed::cell::with_free_ports(InitOptions::default()).unwrap();
         let layout = init(&bed.dir.path().join("cell"), &options).unwrap();
-        let config = bed.dir.path().join("gateway.toml");
-        let identity = layout.clients[1].to_str().unwrap();
-        let text = bed.config_text().replace("client.toml", identity);
-        let text = text.replacen("[[guard]]", "fenced_users = [\"app\"]\n[[guard]]", 1);
-        std::fs::write(&config, text).unwrap();
-        for (file, address) in layout.nodes.iter().chain([&config]).zip(&addresses) {
+        let settings = bed.settings().with_cell(&layout.clients[1]);
+        let settings = settings.with_server("fenced_users = ['app']");
+        let config = settings.set("metrics", &*addresses[3]).write(&bed.dir);
+        for (file, address) in layout.nodes.iter().zip(&addresses) {
             let text = std::fs::read_to_string(file).unwrap();
             std::fs::write(file, format!("metrics = {address:?}\n{text}")).unwrap();
         }

@@ -9,21 +9,19 @@ use std::process::Command;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::common::{GatewayProcess, in_time, start_with, until, write_client_config};
+use crate::common::{
+    GatewayProcess, in_time, start_with, store_settings, until, write_client_config,
+};
 use crate::monitoring::{get, metric};
 
 /// Starts a gateway for the embedded store under these flags of `ulimit`.
-fn start(dir: &Path, ulimit: &str, connections: usize) -> GatewayProcess {
+fn start(dir: &Path, ulimit: &str, connections: i64) -> GatewayProcess {
     write_client_config(&dir.join("client.toml"));
-    let text = format!(
-        "listen = \"127.0.0.1:0\"\nmetrics = \"unix:metrics\"\nconnections = {connections}\n\
-         [store]\ndata = \"data\"\n[cell]\nclient_config = \"client.toml\"\n"
-    );
-    std::fs::write(dir.join("gateway.toml"), text).unwrap();
+    let settings = store_settings().with("metrics = 'unix:metrics'");
     let script = format!("ulimit {ulimit}; exec \"$0\" serve --config \"$1\"");
     let mut command = Command::new("sh");
     command.args(["-c", &script, env!("CARGO_BIN_EXE_gateway")]);
-    command.arg(dir.join("gateway.toml"));
+    command.arg(settings.set("connections", connections).write(dir));
     command.stderr(File::create(dir.join("log")).unwrap());
     start_with(command)
 }

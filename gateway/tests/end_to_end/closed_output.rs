@@ -4,19 +4,15 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::{Bed, run_gateway, write_client_config};
+use crate::common::{Database, Fixture, run_gateway};
 
 #[tokio::test]
 async fn a_closed_pipe_interrupts_no_command_and_changes_no_exit_code() {
-    let (bed, dir) = (Bed::new().await, tempfile::tempdir().unwrap());
-    let config = dir.path().join("gateway.toml");
-    write_client_config(&dir.path().join("client.toml"));
+    let fixture = Fixture::new(Database::Postgres).await;
     // The `*` gets a note, which `install` prints before it changes anything.
-    let guard = "[[guard]]\ntable = 'public.starred'\nlock = 'a*'";
-    fs::write(&config, format!("{}\n{guard}", bed.config_text())).unwrap();
-    let table = "create table starred (id int)";
-    bed.admin().await.batch_execute(table).await.unwrap();
-    let admin = bed.server.url("postgres", &bed.database);
+    let settings = fixture.settings().with_guard("public.starred", "a*");
+    let (config, admin) = (settings.write(&fixture.dir), fixture.admin_url());
+    fixture.sql("create table starred (id int)").await;
     for (arguments, code) in [
         (&["check"][..], 1),
         (&["install", "--admin", &admin], 0),

@@ -5,7 +5,6 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 
 use lockd::dev::DevCell;
 use lockd::init::{InitOptions, init};
@@ -15,7 +14,8 @@ use rustix::process::Signal;
 
 use crate::common::trial::Trial;
 use crate::common::{
-    Bed, GatewayProcess, PATIENCE, connect, run_gateway, start_gateway, start_server, until,
+    Database, Fixture, GatewayProcess, PATIENCE, connect, run_gateway, start_gateway, start_server,
+    until,
 };
 use crate::monitoring::{get, metric};
 
@@ -27,7 +27,7 @@ const LISTEN: &str = "127.0.8.5:0";
 
 #[tokio::test]
 async fn a_machine_with_a_frozen_or_stopped_gateway_leaves_the_tick_to_a_healthy_one() {
-    let site = Site::new(Bed::new().await);
+    let site = Site::new(Fixture::new(Database::Postgres).await);
     let healthy = start_gateway(&site.configure(LISTEN, "metrics = \"unix:metrics\""));
     let mut broken = site.healthy_gateway(&site.configure(LISTEN, "")).await;
     broken.signal(Signal::STOP);
@@ -45,7 +45,7 @@ async fn a_machine_with_a_frozen_or_stopped_gateway_leaves_the_tick_to_a_healthy
     assert!(other.wait(PATIENCE).unwrap().success());
     doubtful.resume().unwrap();
     assert!(doubtful.wait(PATIENCE).unwrap().success());
-    let runs = fs::read_to_string(site.bed.dir.path().join("nightly")).unwrap();
+    let runs = fs::read_to_string(site.fixture.dir.path().join("nightly")).unwrap();
     assert_eq!(
         runs.trim(),
         site.url(healthy.address).split_once('@').unwrap().1
@@ -53,37 +53,37 @@ async fn a_machine_with_a_frozen_or_stopped_gateway_leaves_the_tick_to_a_healthy
 
     // The test's own connection is the first that the healthy gateway has seen.
     let _first = connect(&site.url(healthy.address)).await;
-    let page = get(site.bed.dir.path(), "/metrics").await;
+    let page = get(site.fixture.dir.path(), "/metrics").await;
     assert_eq!(metric(&page, "lockd_gateway_accepted_total", ""), 1.0);
 }
 
 #[tokio::test]
 async fn a_job_waits_while_its_gateway_reports_the_outage_of_its_database() {
-    let mut site = Site::new(Bed::on(Arc::new(start_server())).await);
+    let mut site = Site::new(Fixture::alone(Database::Postgres).await);
     let gateway = site.healthy_gateway(&site.configure(LISTEN, "")).await;
-    Arc::get_mut(&mut site.bed.server).unwrap().stop();
+    site.fixture.own_server().stop();
     site.until_says(gateway.address, "its database is unavailable")
         .await;
     let mut waiting = site.once("nightly", gateway.address);
     let line = waiting.read_line(PATIENCE).unwrap();
     assert!(line.contains("nightly waits for its database"), "{line}");
-    Arc::get_mut(&mut site.bed.server).unwrap().run().unwrap();
+    site.fixture.own_server().run().unwrap();
     assert_eq!(waiting.read_line(PATIENCE).unwrap(), RAN);
     site.until_says(gateway.address, RAN).await;
 }
 
 #[tokio::test]
 async fn a_gateway_without_metrics_reports_that_it_has_no_cell() {
-    let site = Site::new(Bed::new().await);
+    let site = Site::new(Fixture::new(Database::Postgres).await);
     // This gateway's configuration names no nodes.
-    let gateway = site.bed.gateway_process();
+    let gateway = site.fixture.gateway_process();
     site.until_says(gateway.address, "it cannot reach the cell")
         .await;
 }
 
 #[tokio::test]
 async fn a_drained_gateway_does_not_answer_for_the_next_one_on_its_port() {
-    let site = Site::new(Bed::new().await);
+    let site = Site::new(Fixture::new(Database::Postgres).await);
     let config = site.configure(LISTEN, "metrics = \"unix:metrics\"");
     let old = site.healthy_gateway(&config).await;
     let (code, said) = run_gateway(&["drain"], &config);
@@ -110,27 +110,25 @@ async fn a_background_gateway_reports_under_the_address_of_its_forwarder() {
 struct Site {
     cell: DevCell,
     gateway_identity: PathBuf,
-    bed: Bed,
+    fixture: Fixture,
     jobs: Cell<u32>,
 }
 
 impl Site {
-    fn new(bed: Bed) -> Site {
-        let layout = init(&bed.dir.path().join("cell"), &InitOptions::default()).unwrap();
+    fn new(fixture: Fixture) -> Site {
+        let layout = init(&fixture.dir.path().join("cell"), &InitOptions::default()).unwrap();
         Site {
             gateway_identity: layout.clients[1].clone(),
             cell: DevCell::run(layout).unwrap(),
-            bed,
+            fixture,
             jobs: Cell::default(),
         }
     }
 
     fn configure(&self, listen: &str, setting: &str) -> PathBuf {
-        let file = self.bed.dir.path().join("gateway.toml");
-        let text = self.bed.config_text().replacen("127.0.0.1:0", listen, 1);
-        let text = text.replace("client.toml", self.gateway_identity.to_str().unwrap());
-        fs::write(&file, format!("{setting}\n{text}")).unwrap();
-        file
+        let settings = self.fixture.settings().with_cell(&self.gateway_identity);
+        let settings = settings.set("listen", listen).with(setting);
+        settings.write(&self.fixture.dir)
     }
 
     /// Starts a gateway, and waits until a job runs beside it without a message.
@@ -141,7 +139,7 @@ impl Site {
     }
 
     fn url(&self, gateway: SocketAddr) -> String {
-        self.bed.url("app:secret", gateway)
+        self.fixture.url("app:secret", gateway)
     }
 
     /// Starts a job that appends its gateway's address to the file `name`, and does not connect.
@@ -159,7 +157,7 @@ impl Site {
             ])
             .args(["--", "sh", "-c"])
             .arg(format!("echo ${{URL#*@}} >>{name}; echo {RAN}"))
-            .current_dir(&self.bed.dir)
+            .current_dir(&self.fixture.dir)
             .env("LOCKD_CONFIG", self.cell.client_config())
             .env("URL", self.url(gateway))
             .stdin(Stdio::null())

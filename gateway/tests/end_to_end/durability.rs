@@ -1,16 +1,15 @@
 //! Compares the application's data with and without the fence, after a restart, a crash and a
 //! failover of each SQL server. Both runs must keep exactly the acknowledged commits.
 
-use std::sync::Arc;
-
+use gateway::backend;
+use gateway::config::Upstream;
 use lockd_testbed::Server;
 use lockd_testbed::mariadb::replication;
+use mysql_async::Row;
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Row};
-use tokio_postgres::Client;
 
-use crate::common::mysql::{self, MysqlBed, is_mysql, run_all};
-use crate::common::{Bed, Running, present, start_server, until};
+use crate::common::mysql::{self, is_mysql, run_all};
+use crate::common::{Connection, Database, Fixture, Running, start_server, tests, until};
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
@@ -38,61 +37,44 @@ enum Scope {
     Transaction,
 }
 
-/// A test database on a server of its own.
-trait Database {
-    type Connection;
+tests!(Postgres, Mysql: the_same_data_is_kept_with_and_without_the_fence);
 
-    async fn uninstall(&self);
-    async fn start_gateway(&self) -> Running;
-    async fn connect(&self, gateway: Option<&Running>) -> Self::Connection;
-    /// Connects with a start-up ticket of `orders/<lock>`.
-    async fn connect_as_holder(&self, gateway: &Running, lock: u64, token: u64)
-    -> Self::Connection;
-    async fn run(connection: &mut Self::Connection, sql: &str);
-    /// Builds the statement that presents a ticket of `orders/<lock>` for one transaction.
-    fn present(&self, lock: u64, token: u64) -> String;
-    async fn data(&self) -> Vec<String>;
-    fn server(&mut self) -> &mut Server;
-    /// Returns a replica that has received all commits, and was then promoted.
-    async fn promote_replica(&mut self) -> Server;
-}
-
-#[tokio::test]
-async fn postgresql_keeps_the_same_data_with_and_without_the_fence() {
-    compare(async || Bed::on(Arc::new(start_server())).await).await;
-}
-
-#[tokio::test]
-async fn mariadb_keeps_the_same_data_with_and_without_the_fence() {
-    compare(async || MysqlBed::on(Arc::new(mysql::start_server(&["--server-id=1"]))).await).await;
-}
-
-async fn compare<D: Database>(start: impl AsyncFn() -> D) {
+async fn the_same_data_is_kept_with_and_without_the_fence(kind: Database) {
+    let start = async || match kind {
+        Database::Postgres => Fixture::on(kind, start_server()).await,
+        _ => Fixture::on(kind, mysql::start_server(&["--server-id=1"])).await,
+    };
     let unfenced = start().await;
-    unfenced.uninstall().await;
+    let url = unfenced.admin_url();
+    let left = match unfenced.config().upstream {
+        Upstream::Postgres(it) => backend::postgres::uninstall::uninstall(&it, Some(&url)).await,
+        Upstream::Mysql(it) => backend::mysql::uninstall::uninstall(&it, Some(&url)).await,
+        _ => panic!("not an SQL server"),
+    };
+    assert_eq!(left.unwrap(), []);
     let without = history(unfenced, false).await;
     assert_eq!(history(start().await, true).await, without);
 }
 
 /// Writes before each event, and returns the data after each.
-async fn history<D: Database>(mut database: D, is_fenced: bool) -> Vec<Vec<String>> {
-    let (mut acknowledged, mut history) = (database.data().await, Vec::new());
+async fn history(mut fixture: Fixture, is_fenced: bool) -> Vec<Vec<String>> {
+    let (mut acknowledged, mut history) = (fixture.sql(DATA).await, Vec::new());
     for (stage, event) in (1..).zip(EVENTS) {
         let gateway = match is_fenced {
-            true => Some(database.start_gateway().await),
+            true => Some(fixture.gateway().await),
             false => None,
         };
-        let open = work(&database, gateway.as_ref(), stage, &mut acknowledged).await;
+        let open = work(&fixture, gateway.as_ref(), stage, &mut acknowledged).await;
         match event {
-            Event::Restart => database.server().stop(),
-            Event::Crash => database.server().crash(),
-            Event::Failover => *database.server() = database.promote_replica().await,
+            Event::Restart => fixture.own_server().stop(),
+            Event::Crash => fixture.own_server().crash(),
+            Event::Failover => *fixture.own_server() = promote_replica(&mut fixture).await,
         }
         drop((open, gateway));
         if !matches!(event, Event::Failover) {
-            database.server().run().unwrap();
+            fixture.own_server().run().unwrap();
         }
-        let mut data = database.data().await;
+        let mut data = fixture.sql(DATA).await;
         data.sort();
         acknowledged.sort();
         assert_eq!(data, acknowledged, "{event:?}, fenced: {is_fenced}");
@@ -103,12 +85,13 @@ async fn history<D: Database>(mut database: D, is_fenced: bool) -> Vec<Vec<Strin
 
 /// Writes with each kind of ticket and without one, and adds the committed rows to `acknowledged`.
 /// Returns the connections, of which one is within a transaction.
-async fn work<D: Database>(
-    database: &D,
+async fn work(
+    fixture: &Fixture,
     gateway: Option<&Running>,
     stage: u64,
     acknowledged: &mut Vec<String>,
-) -> Vec<D::Connection> {
+) -> Vec<Connection> {
+    let address = gateway.map_or(fixture.server_address(), |it| it.address);
     // The ticket's scope, the tables, and the transaction's end. The last write is a commit under a
     // ticket, so that the event would show if that commit were less durable than others.
     let jobs: [(Option<Scope>, &[&str], &str); 5] = [
@@ -125,8 +108,9 @@ async fn work<D: Database>(
     let mut connections = Vec::new();
     for (job, (scope, tables, end)) in (0..).zip(jobs) {
         let (id, mut statements) = (10 * stage + job, vec!["begin".to_owned()]);
+        let lock = format!("orders/{job}");
         if gateway.is_some() && scope == Some(Scope::Transaction) {
-            statements.push(database.present(job, id));
+            statements.push(fixture.present(&[(&lock, id)]));
         }
         for table in tables {
             statements.push(format!("insert into {table} (id, v) values ({id}, 'new')"));
@@ -134,129 +118,43 @@ async fn work<D: Database>(
             acknowledged.extend((end == "commit").then(|| format!("{table} {id} changed")));
         }
         let mut connection = match (gateway, scope) {
-            (Some(gateway), Some(Scope::Connection)) => {
-                database.connect_as_holder(gateway, job, id).await
-            }
-            _ => database.connect(gateway).await,
+            (Some(_), Some(Scope::Connection)) => fixture.holder(address, &[(&lock, id)]).await,
+            _ => fixture.app(address).await,
         };
         for sql in statements.iter().map(String::as_str).chain([end]) {
-            D::run(&mut connection, sql).await;
+            connection.run(sql).await;
         }
         connections.push(connection);
     }
     connections
 }
 
-impl Database for Bed {
-    type Connection = Client;
-
-    async fn uninstall(&self) {
-        let (config, url) = (self.postgres(), self.server.url("postgres", &self.database));
-        let left = gateway::backend::postgres::uninstall::uninstall(&config, Some(&url));
-        assert_eq!(left.await.unwrap(), []);
-    }
-
-    async fn start_gateway(&self) -> Running {
-        self.gateway().await
-    }
-
-    async fn connect(&self, gateway: Option<&Running>) -> Client {
-        match gateway {
-            Some(gateway) => self.app(gateway).await,
-            None => self.bypass().await,
-        }
-    }
-
-    async fn connect_as_holder(&self, gateway: &Running, lock: u64, token: u64) -> Client {
-        self.holder(gateway.address, &[(&format!("orders/{lock}"), token)])
+/// Crashes the server, and returns a replica that has received all commits and was then promoted.
+async fn promote_replica(fixture: &mut Fixture) -> Server {
+    if fixture.kind == Database::Postgres {
+        let replica = lockd_testbed::postgres::replica(&fixture.server).unwrap();
+        let end = fixture
+            .sql("select pg_current_wal_flush_lsn()")
             .await
+            .concat();
+        let mut there = fixture.log_in("postgres", replica.address()).await.unwrap();
+        let has_all = format!("select pg_last_wal_replay_lsn() >= '{end}'");
+        until(async || there.run(&has_all).await == ["t"]).await;
+        fixture.own_server().crash();
+        there.run("select pg_promote()").await;
+        return replica;
     }
-
-    async fn run(connection: &mut Client, sql: &str) {
-        crate::postgres::schema::run(connection, sql).await;
+    // The replica applies the whole binary log, from before the installation.
+    let replica = mysql::start_server(&["--server-id=2"]);
+    if is_mysql() {
+        replicate_mysql(&replica, &fixture.server).await;
+    } else {
+        replication::follow(&replica, &fixture.server).unwrap();
+        replication::catch_up(&replica, &fixture.server).unwrap();
+        replication::promote(&replica).unwrap();
     }
-
-    fn present(&self, lock: u64, token: u64) -> String {
-        present(&[(&format!("orders/{lock}"), token)])
-    }
-
-    async fn data(&self) -> Vec<String> {
-        let rows = self.admin().await.query(DATA, &[]).await.unwrap();
-        rows.iter().map(|row| row.get(0)).collect()
-    }
-
-    fn server(&mut self) -> &mut Server {
-        Arc::get_mut(&mut self.server).unwrap()
-    }
-
-    async fn promote_replica(&mut self) -> Server {
-        let replica = lockd_testbed::postgres::replica(&self.server).unwrap();
-        let end = "select pg_current_wal_flush_lsn()::text";
-        let end = self.admin().await.query_one(end, &[]).await.unwrap();
-        let end: &str = end.get(0);
-        let there = crate::common::connect(&replica.url("postgres", &self.database)).await;
-        let has_all = format!("select where pg_last_wal_replay_lsn() >= '{end}'");
-        until(async || there.execute(&has_all, &[]).await.unwrap() == 1).await;
-        self.server().crash();
-        there.batch_execute("select pg_promote()").await.unwrap();
-        replica
-    }
-}
-
-impl Database for MysqlBed {
-    type Connection = Conn;
-
-    async fn uninstall(&self) {
-        let (config, url) = (self.mysql(), self.server.url("root", "mysql"));
-        let left = gateway::backend::mysql::uninstall::uninstall(&config, Some(&url));
-        assert_eq!(left.await.unwrap(), []);
-    }
-
-    async fn start_gateway(&self) -> Running {
-        self.gateway().await
-    }
-
-    async fn connect(&self, gateway: Option<&Running>) -> Conn {
-        match gateway {
-            Some(gateway) => self.app(gateway).await,
-            None => self.bypass().await,
-        }
-    }
-
-    async fn connect_as_holder(&self, gateway: &Running, lock: u64, token: u64) -> Conn {
-        self.holder(gateway.address, &[(&format!("orders/{lock}"), token)])
-            .await
-    }
-
-    async fn run(connection: &mut Conn, sql: &str) {
-        run_all(connection, &[sql]).await;
-    }
-
-    fn present(&self, lock: u64, token: u64) -> String {
-        self.0.present(&[(&format!("orders/{lock}"), token)])
-    }
-
-    async fn data(&self) -> Vec<String> {
-        self.admin().await.query(DATA).await.unwrap()
-    }
-
-    fn server(&mut self) -> &mut Server {
-        Arc::get_mut(&mut self.server).unwrap()
-    }
-
-    /// The replica applies the whole binary log, from before the installation.
-    async fn promote_replica(&mut self) -> Server {
-        let replica = mysql::start_server(&["--server-id=2"]);
-        if is_mysql() {
-            replicate_mysql(&replica, &self.server).await;
-        } else {
-            replication::follow(&replica, &self.server).unwrap();
-            replication::catch_up(&replica, &self.server).unwrap();
-            replication::promote(&replica).unwrap();
-        }
-        self.server().crash();
-        replica
-    }
+    fixture.own_server().crash();
+    replica
 }
 
 /// Lets a MySQL server apply the binary log of another one, and ends the replication.

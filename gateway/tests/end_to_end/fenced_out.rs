@@ -1,36 +1,19 @@
 //! The record of holders that were fenced out, and the pages of marks, on both SQL servers.
 
-mod site;
+mod records;
 
 use gateway::telemetry::{Consequence, FencedOut, Side};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use self::site::{Connection, Site, Witness};
+use self::records::for_logins;
 use crate::common::mysql::{MysqlBed, number, run_all};
-use crate::common::{Bed, login, until};
+use crate::common::presenting::present_in_query;
+use crate::common::{Connection, Database, Failure, Fixture, Watched, login, tests, ticket, until};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 
-macro_rules! on_both_servers {
-    ($($test:ident),* $(,)?) => {$(
-        mod $test {
-            use super::{Bed, MysqlBed, Site};
-
-            #[tokio::test]
-            async fn in_postgres() {
-                Box::pin(super::$test(Site::Postgres(Bed::new().await))).await;
-            }
-
-            #[tokio::test]
-            async fn in_mysql() {
-                Box::pin(super::$test(Site::Mysql(MysqlBed::new().await))).await;
-            }
-        }
-    )*};
-}
-
-on_both_servers!(
+tests!(Postgres, Mysql as in_mysql:
     a_holder_that_loses_its_transaction_is_recorded_once,
     a_holder_that_is_ended_during_a_statement_is_recorded,
     the_successors_gateway_records_a_holder_whose_gateway_is_paused,
@@ -42,19 +25,45 @@ on_both_servers!(
     a_refused_login_is_listed_with_its_own_lock_and_cause,
 );
 
-/// Commits a write under the token 7.
-async fn succeed(site: &Site, gateway: &Witness, lock: &str) {
-    let ticket = site.for_transaction(lock, 7);
-    let mut new = site.app(gateway).await;
-    new.run(&["begin", &ticket, WRITE, "commit"]).await;
+/// Creates a database with one gateway.
+async fn start(kind: Database) -> (Fixture, Watched) {
+    let fixture = Fixture::new(kind).await;
+    let gateway = Watched::start(fixture.settings()).await;
+    (fixture, gateway)
+}
+
+/// Returns a lock whose tickets may write the table `orders`.
+fn order(fixture: &Fixture, name: &str) -> String {
+    fixture.lock(&format!("orders/{name}"))
+}
+
+fn present(fixture: &Fixture, lock: &str, token: u64) -> String {
+    present_in_query(fixture.kind, &ticket(lock, token))
+}
+
+/// Connects with a start-up ticket of the token 5.
+async fn old_holder(fixture: &Fixture, at: &Watched, lock: &str) -> Result<Connection, Failure> {
+    let url = fixture.url("app", at.address) + fixture.kind.choose("?application_name=worker", "");
+    Connection::open_under(&url, &ticket(lock, 5)).await
 }
 
 /// Opens a transaction that writes under the token 5.
-async fn begin(site: &Site, gateway: &Witness, lock: &str) -> Connection {
-    let ticket = site.for_transaction(lock, 5);
-    let mut old = site.app(gateway).await;
-    old.run(&["begin", &ticket, WRITE]).await;
+async fn begin(fixture: &Fixture, gateway: &Watched, lock: &str) -> Connection {
+    let (mut old, present) = (
+        fixture.app(gateway.address).await,
+        present(fixture, lock, 5),
+    );
+    old.run_all(&["begin", &present, WRITE]).await;
     old
+}
+
+/// Commits a write under the token 7.
+async fn succeed(fixture: &Fixture, gateway: &Watched, lock: &str) {
+    let (mut new, present) = (
+        fixture.app(gateway.address).await,
+        present(fixture, lock, 7),
+    );
+    new.run_all(&["begin", &present, WRITE, "commit"]).await;
 }
 
 fn names_client(record: &FencedOut) -> bool {
@@ -76,28 +85,34 @@ fn assert_describes_holder(record: &FencedOut) {
     assert_eq!(is_at_home, names_client(record).then_some(true));
 }
 
-async fn a_holder_that_loses_its_transaction_is_recorded_once(site: Site) {
-    let (near, far) = (site.witness(""), site.witness(""));
+async fn a_holder_that_loses_its_transaction_is_recorded_once(kind: Database) {
+    let (fixture, near) = start(kind).await;
+    let far = Watched::start(fixture.settings()).await;
     for (name, successors) in [("near", &near), ("far", &far)] {
         for is_at_startup in [false, true] {
-            let lock = site.lock(&format!("{name} \"{is_at_startup}\" é"));
+            let lock = order(&fixture, &format!("{name} \"{is_at_startup}\" é"));
             let mut old = match is_at_startup {
-                true => site.old_holder(&near, &lock).await,
-                false => begin(&site, &near, &lock).await,
+                true => old_holder(&fixture, &near, &lock).await.unwrap(),
+                false => begin(&fixture, &near, &lock).await,
             };
             if is_at_startup {
-                old.run(&["begin", WRITE]).await;
+                old.run_all(&["begin", WRITE]).await;
             }
-            succeed(&site, successors, &lock).await;
+            succeed(&fixture, successors, &lock).await;
             let record = near.record(&lock, has_lost_work).await;
             assert_describes_holder(&record);
 
             // A retry with the same ticket is the same accident.
-            assert!(old.try_run("commit").await.is_err());
-            let ticket = site.for_transaction(&lock, 5);
+            old.refusal("commit").await;
+            let ticket = present(&fixture, &lock, 5);
             let retry = match is_at_startup {
-                true => site.try_old_holder(&near, &lock).await.map(drop),
-                false => site.app(&near).await.try_run(&ticket).await,
+                true => old_holder(&fixture, &near, &lock).await.map(drop),
+                false => fixture
+                    .app(near.address)
+                    .await
+                    .try_run(&ticket)
+                    .await
+                    .map(drop),
             };
             assert!(retry.unwrap_err().contains("FN001"));
             let after_retry = near.record(&lock, has_lost_work).await;
@@ -116,8 +131,8 @@ async fn a_holder_that_loses_its_transaction_is_recorded_once(site: Site) {
     let [newest, _, _, _] = &records[..] else {
         panic!("{records:?}");
     };
-    assert_eq!(newest.lock, site.lock("far \"true\" é"));
-    if let Site::Postgres(_) = site {
+    assert_eq!(newest.lock, order(&fixture, "far \"true\" é"));
+    if kind == Database::Postgres {
         assert_eq!(newest.application, "worker");
     }
     let client = newest.client.as_deref().unwrap();
@@ -130,27 +145,33 @@ async fn a_holder_that_loses_its_transaction_is_recorded_once(site: Site) {
     assert_eq!(listed["fenced_out"][0]["client"], client);
 }
 
-async fn a_holder_that_is_ended_during_a_statement_is_recorded(site: Site) {
-    let (gateway, lock) = (site.witness(""), site.lock("slow"));
-    let mut old = begin(&site, &gateway, &lock).await;
-    let mut blocker = site.admin().await;
+async fn a_holder_that_is_ended_during_a_statement_is_recorded(kind: Database) {
+    let (fixture, gateway) = start(kind).await;
+    let lock = order(&fixture, "slow");
+    let mut old = begin(&fixture, &gateway, &lock).await;
+    let mut blocker = fixture.admin().await;
     let blocked = "update free set n = 1";
     let insert = "insert into free (id) values (9)";
-    blocker.run(&[insert, "begin", blocked]).await;
-    let (result, ()) = tokio::join!(old.try_run(blocked), succeed(&site, &gateway, &lock));
+    blocker.run_all(&[insert, "begin", blocked]).await;
+    let (result, ()) = tokio::join!(old.try_run(blocked), succeed(&fixture, &gateway, &lock));
     assert!(result.is_err());
     assert_describes_holder(&gateway.record(&lock, has_lost_work).await);
 }
 
-async fn the_successors_gateway_records_a_holder_whose_gateway_is_paused(site: Site) {
-    let (paused, other, lock) = (site.witness(""), site.witness(""), site.lock("paused é"));
-    let _old = begin(&site, &paused, &lock).await;
-    let (finished_lock, mut finished) = (site.lock("finished"), site.app(&paused).await);
-    let ticket = site.for_transaction(&finished_lock, 5);
-    finished.run(&["begin", &ticket, "commit"]).await;
-    paused.process.signal(Signal::STOP);
-    succeed(&site, &other, &lock).await;
-    succeed(&site, &other, &finished_lock).await;
+async fn the_successors_gateway_records_a_holder_whose_gateway_is_paused(kind: Database) {
+    let (fixture, paused) = start(kind).await;
+    let other = Watched::start(fixture.settings()).await;
+    let lock = order(&fixture, "paused é");
+    let _old = begin(&fixture, &paused, &lock).await;
+    let (finished_lock, mut finished) = (
+        order(&fixture, "finished"),
+        fixture.app(paused.address).await,
+    );
+    let ticket = present(&fixture, &finished_lock, 5);
+    finished.run_all(&["begin", &ticket, "commit"]).await;
+    paused.signal(Signal::STOP);
+    succeed(&fixture, &other, &lock).await;
+    succeed(&fixture, &other, &finished_lock).await;
 
     let record = other.record(&lock, |_| true).await;
     assert_describes_holder(&record);
@@ -165,18 +186,19 @@ async fn the_successors_gateway_records_a_holder_whose_gateway_is_paused(site: S
     assert_eq!(other.records().await.len(), 1);
     assert_eq!(other.ended_holders("successor").await, 1);
 
-    paused.process.signal(Signal::CONT);
+    paused.signal(Signal::CONT);
     assert_describes_holder(&paused.record(&lock, has_lost_work).await);
     assert_eq!(paused.records().await.len(), 1);
 }
 
-async fn an_idle_holder_is_recorded_when_it_loses_its_connection_or_a_write(site: Site) {
-    let (gateway, lock) = (site.witness(""), site.lock(&"x".repeat(100)));
-    let mut old = site.old_holder(&gateway, &lock).await;
-    old.run(&[WRITE]).await;
-    succeed(&site, &gateway, &lock).await;
-    if let Site::Mysql(_) = site {
-        assert!(old.try_run(WRITE).await.is_err());
+async fn an_idle_holder_is_recorded_when_it_loses_its_connection_or_a_write(kind: Database) {
+    let (fixture, gateway) = start(kind).await;
+    let lock = order(&fixture, &"x".repeat(100));
+    let mut old = old_holder(&fixture, &gateway, &lock).await.unwrap();
+    old.run(WRITE).await;
+    succeed(&fixture, &gateway, &lock).await;
+    if kind == Database::Mysql {
+        old.refusal(WRITE).await;
         let record = gateway.record(&lock, names_client).await;
         assert_describes_holder(&record);
         // The successor ends the connection only if its gateway is slow to release it.
@@ -192,52 +214,56 @@ async fn an_idle_holder_is_recorded_when_it_loses_its_connection_or_a_write(site
     assert_eq!(gateway.sum("ended_holders", "").await, 0);
 
     // Another connection's loss is counted, although its holder is already on record.
-    let lock = site.lock("pool");
-    let _idle = site.old_holder(&gateway, &lock).await;
-    let mut busy = site.old_holder(&gateway, &lock).await;
-    busy.run(&["begin", WRITE]).await;
-    succeed(&site, &gateway, &lock).await;
+    let lock = order(&fixture, "pool");
+    let _idle = old_holder(&fixture, &gateway, &lock).await.unwrap();
+    let mut busy = old_holder(&fixture, &gateway, &lock).await.unwrap();
+    busy.run_all(&["begin", WRITE]).await;
+    succeed(&fixture, &gateway, &lock).await;
     until(async || gateway.sum("idle_holders", "\"holder\"").await == 2).await;
     until(async || gateway.ended_holders("holder").await == 1).await;
 }
 
-async fn a_fenced_login_is_recorded_under_its_database_user(site: Site) {
-    let lock = site.lock("login");
-    let (gateway, report) = site.for_logins(&lock).await;
+async fn a_fenced_login_is_recorded_under_its_database_user(kind: Database) {
+    let fixture = Fixture::new(kind).await;
+    let lock = order(&fixture, "login");
+    let (gateway, report) = for_logins(&fixture, &lock).await;
     let user = |token| login(&[(&lock, token)], "app");
-    let mut old = site.connect(&user(5), gateway.address).await;
-    old.run(&["begin", WRITE]).await;
-    let mut new = site.connect(&user(7), gateway.address).await;
-    new.run(&[WRITE]).await;
+    let mut old = fixture.log_in(&user(5), gateway.address).await.unwrap();
+    old.run_all(&["begin", WRITE]).await;
+    let mut new = fixture.log_in(&user(7), gateway.address).await.unwrap();
+    new.run(WRITE).await;
     until(async || report().fenced_out.iter().any(has_lost_work)).await;
     let [record] = report().fenced_out.try_into().unwrap();
     assert_eq!(record.lock, lock);
     assert_describes_holder(&record);
 }
 
-async fn an_idle_login_is_recorded_as_disconnected(site: Site) {
-    let lock = site.lock("idle");
-    let (gateway, report) = site.for_logins(&lock).await;
+async fn an_idle_login_is_recorded_as_disconnected(kind: Database) {
+    let fixture = Fixture::new(kind).await;
+    let lock = order(&fixture, "idle");
+    let (gateway, report) = for_logins(&fixture, &lock).await;
     let user = |token| login(&[(&lock, token)], "app");
-    let mut old = site.connect(&user(5), gateway.address).await;
-    old.run(&[WRITE]).await;
-    let mut new = site.connect(&user(7), gateway.address).await;
-    new.run(&[WRITE]).await;
+    let mut old = fixture.log_in(&user(5), gateway.address).await.unwrap();
+    old.run(WRITE).await;
+    let mut new = fixture.log_in(&user(7), gateway.address).await.unwrap();
+    new.run(WRITE).await;
     until(async || report().fenced_out.iter().any(names_client)).await;
     let [record] = report().fenced_out.try_into().unwrap();
     assert_eq!(record.outcome, Consequence::Disconnected);
     assert_eq!(report().refusals, []);
 }
 
-async fn a_refused_login_is_listed_with_its_own_lock_and_cause(site: Site) {
-    let lock = site.lock("refused");
-    let (gateway, report) = site.for_logins(&lock).await;
-    let (other, code, cause) = match site {
-        Site::Postgres(_) => ("postgres", "FN005", "superuser"),
-        Site::Mysql(_) => ("native:pencil", "FN003", "`fenced_users`"),
-    };
+async fn a_refused_login_is_listed_with_its_own_lock_and_cause(kind: Database) {
+    let fixture = Fixture::new(kind).await;
+    let lock = order(&fixture, "refused");
+    let (gateway, report) = for_logins(&fixture, &lock).await;
+    let (other, code, cause) = kind.choose(
+        ("postgres", "FN005", "superuser"),
+        ("native:pencil", "FN003", "`fenced_users`"),
+    );
     for user in ["app".to_owned(), login(&[(&lock, 5)], other)] {
-        assert!(site.is_refused(&user, gateway.address).await, "{user}");
+        let login = fixture.log_in(&user, gateway.address).await;
+        assert!(login.is_err(), "{user}");
     }
     let [bare, claiming] = report().refusals.try_into().unwrap();
     assert_eq!([&bare.cause.code, &bare.cause.lock], ["FN002", ""]);
@@ -246,37 +272,34 @@ async fn a_refused_login_is_listed_with_its_own_lock_and_cause(site: Site) {
     assert!(claiming.message.contains(cause), "{claiming:?}");
 }
 
-async fn a_holder_that_has_finished_leaves_no_record(site: Site) {
-    let gateway = site.witness("");
-    let [committed, left, last] = ["committed", "left", "last"].map(|name| site.lock(name));
-    let mut idle = begin(&site, &gateway, &committed).await;
-    idle.run(&["commit"]).await;
-    succeed(&site, &gateway, &committed).await;
-    idle.run(&["select 1"]).await;
+async fn a_holder_that_has_finished_leaves_no_record(kind: Database) {
+    let (fixture, gateway) = start(kind).await;
+    let [committed, left, last] = ["committed", "left", "last"].map(|name| order(&fixture, name));
+    let mut idle = begin(&fixture, &gateway, &committed).await;
+    idle.run("commit").await;
+    succeed(&fixture, &gateway, &committed).await;
+    idle.run("select 1").await;
 
-    let mut leaving = site.old_holder(&gateway, &left).await;
-    leaving.run(&[WRITE]).await;
-    if let Connection::Mysql(conn) = leaving {
-        conn.disconnect().await.unwrap();
-    } else {
-        drop(leaving);
-    }
+    let mut leaving = old_holder(&fixture, &gateway, &left).await.unwrap();
+    leaving.run(WRITE).await;
+    leaving.close().await;
     let has_left = async || !gateway.page("/clients").await.contains(&left);
     until(has_left).await;
-    succeed(&site, &gateway, &left).await;
+    succeed(&fixture, &gateway, &left).await;
 
     // The record of a later accident shows that the earlier handovers have been dealt with.
-    let _old = begin(&site, &gateway, &last).await;
-    succeed(&site, &gateway, &last).await;
+    let _old = begin(&fixture, &gateway, &last).await;
+    succeed(&fixture, &gateway, &last).await;
     gateway.record(&last, has_lost_work).await;
     assert_eq!(gateway.records().await.len(), 1);
 }
 
-async fn marks_are_found_by_name_through_any_gateway(site: Site) {
-    let (one, other) = (site.witness(""), site.witness(""));
-    let [older, newer, unused] = ["a&b=é +", "z", "unused"].map(|name| site.lock(name));
-    drop(begin(&site, &one, &older).await);
-    succeed(&site, &one, &newer).await;
+async fn marks_are_found_by_name_through_any_gateway(kind: Database) {
+    let (fixture, one) = start(kind).await;
+    let other = Watched::start(fixture.settings()).await;
+    let [older, newer, unused] = ["a&b=é +", "z", "unused"].map(|name| order(&fixture, name));
+    drop(begin(&fixture, &one, &older).await);
+    succeed(&fixture, &one, &newer).await;
     let found = other.json(&query(&[&older, &newer, &unused])).await;
     let mark = |lock, token| json!({ "lock": lock, "token": token, "drained": true });
     let marks = [mark(&newer, "7"), mark(&older, "5")];
@@ -300,12 +323,12 @@ async fn marks_are_found_by_name_through_any_gateway(site: Site) {
 
 #[tokio::test]
 async fn a_mark_behind_the_end_of_the_listing_is_found_or_reported_as_unknown() {
-    let site = Site::Postgres(Bed::new().await);
-    let (gateway, lock) = (site.witness(""), site.lock("last"));
-    let mut admin = site.admin().await;
+    let (fixture, gateway) = start(Database::Postgres).await;
+    let lock = order(&fixture, "last");
+    let mut admin = fixture.admin().await;
     let many = "insert into fence.hw select 'a/' || n, 1, 1, 1 from generate_series(1, 10001) n";
-    admin.run(&[many]).await;
-    succeed(&site, &gateway, &lock).await;
+    admin.run(many).await;
+    succeed(&fixture, &gateway, &lock).await;
     assert_eq!(
         gateway.json(&query(&[&lock])).await["marks"][0]["token"],
         "7"
@@ -316,23 +339,23 @@ async fn a_mark_behind_the_end_of_the_listing_is_found_or_reported_as_unknown() 
     );
 
     // A damaged fence must not make the mark look absent.
-    admin.run(&["drop function fence.marks_of"]).await;
+    admin.run("drop function fence.marks_of").await;
     let answer = gateway.page(&query(&[&lock])).await;
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
 }
 
 #[tokio::test]
 async fn a_ticket_that_the_pin_refuses_is_recorded() {
-    let site = Site::Postgres(Bed::new().await);
-    let (near, far) = (site.witness(""), site.witness(""));
+    let (fixture, near) = start(Database::Postgres).await;
+    let far = Watched::start(fixture.settings()).await;
     for level in ["read committed", "repeatable read"] {
         // The holder's gateway remembers the pass, so that only the pin notices the successor.
-        let lock = site.lock(level);
-        let mut old = begin(&site, &near, &lock).await;
+        let lock = order(&fixture, level);
+        let mut old = begin(&fixture, &near, &lock).await;
         let again = format!("begin isolation level {level}");
-        old.run(&["commit", &again]).await;
-        succeed(&site, &far, &lock).await;
-        assert!(old.try_run(&site.for_transaction(&lock, 5)).await.is_err());
+        old.run_all(&["commit", &again]).await;
+        succeed(&fixture, &far, &lock).await;
+        old.refusal(&present(&fixture, &lock, 5)).await;
         let record = near.record(&lock, names_client).await;
         assert_eq!(record.outcome, Consequence::Refused);
         assert_describes_holder(&record);
@@ -341,14 +364,14 @@ async fn a_ticket_that_the_pin_refuses_is_recorded() {
 
 #[tokio::test]
 async fn an_eager_gateway_tells_a_presented_token_from_a_raised_mark() {
-    let site = Site::Postgres(Bed::new().await);
-    let (eager, other) = (site.witness("eager = true"), site.witness(""));
-    let [here, elsewhere] = ["here", "elsewhere"].map(|name| site.lock(name));
+    let (fixture, other) = start(Database::Postgres).await;
+    let eager = Watched::start(fixture.settings().with_server("eager = true")).await;
+    let [here, elsewhere] = ["here", "elsewhere"].map(|name| order(&fixture, name));
     for (lock, gateway, presented) in [
         (here, &eager, json!(true)),
         (elsewhere, &other, json!(null)),
     ] {
-        succeed(&site, gateway, &lock).await;
+        succeed(&fixture, gateway, &lock).await;
         let found = eager.json(&query(&[&lock])).await;
         assert_eq!(
             (&found["eager"], &found["marks"][0]["presented"]),

@@ -7,18 +7,16 @@ use std::time::Duration;
 
 use gateway::backend::mysql::admin::Admin;
 use gateway::config::Policy;
-use gateway::config::{Config, FenceMode, Upstream};
+use gateway::config::{Config, Upstream};
 use gateway::telemetry::Telemetry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::common::mysql::MysqlBed;
 use crate::common::mysql_raw::packet;
-use crate::common::presenting::transact_in_postgres;
 use crate::common::raw::{msg, query};
-use crate::common::redis::RedisBed;
 use crate::common::tamper::{Answer, Tamper, once, without_end};
-use crate::common::{Bed, refused, ticket, until};
+use crate::common::{Bed, Database, Fixture, ticket, until};
 
 /// A byte count above the most that the gateway's limits and the socket buffers can absorb, over
 /// all of the gateway's attempts.
@@ -29,8 +27,8 @@ const NO_STATE: &[u8] = b"SERROR\0MNo\0\0";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_postgresql_admin_replies_do_no_harm() {
-    let bed = Bed::new().await;
-    let server = ([127, 0, 0, 1], bed.server.port()).into();
+    let bed = Fixture::new(Database::Postgres).await;
+    let server = bed.server_address();
     let notice = msg(b'N', &[b'M'; 60_000]);
     let short = [
         msg(b'2', b""),
@@ -46,26 +44,23 @@ async fn bad_postgresql_admin_replies_do_no_harm() {
         once(short.concat()),
     ] {
         let tamper = Tamper::start(server, "tampered/1", answer).await;
-        let gateway = bed
-            .gateway_with(|config| {
-                let Upstream::Postgres(postgres) = &mut config.upstream else {
-                    panic!("not PostgreSQL")
-                };
-                // In transaction mode, the gateway tolerates a proxy that changes its connection's
-                // source port.
-                postgres.mode = FenceMode::Transaction;
-                postgres.port = tamper.address.port();
-            })
-            .await;
-        let app = bed.app(&gateway).await;
-        let other = bed.holder(gateway.address, &[("orders/1", 5)]).await;
-        let (code, message) =
-            refused(transact_in_postgres(&app, &ticket("tampered/1", 5), &[]).await);
-        assert_eq!(code, "FN004", "{message}");
+        // In transaction mode, the gateway tolerates a proxy that changes its connection's source
+        // port.
+        let settings = bed
+            .settings_at(tamper.address)
+            .with_server("mode = 'transaction'");
+        let gateway = bed.gateway_of(&settings, |_| {}).await;
+        let mut app = bed.app(gateway.address).await;
+        let mut other = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+        let refusal = app
+            .transact(&ticket("tampered/1", 5), &[])
+            .await
+            .unwrap_err();
+        assert_eq!(refusal.code, "FN004", "{refusal}");
         assert!(tamper.said() < ENOUGH, "{} bytes were taken", tamper.said());
         let write = "update orders set v = 'x' where id = 1";
-        other.batch_execute(write).await.unwrap();
-        transact_in_postgres(&app, &ticket("orders/1", 5), &[write])
+        other.run(write).await;
+        app.transact(&ticket("orders/1", 5), &[write])
             .await
             .unwrap();
     }
@@ -74,7 +69,7 @@ async fn bad_postgresql_admin_replies_do_no_harm() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_postgresql_reply_ends_only_its_session() {
     let bed = Bed::new().await;
-    let server = ([127, 0, 0, 1], bed.server.port()).into();
+    let server = bed.server_address();
     for nonsense in [
         &b"Z\0\0\0\x04"[..],
         b"D\0\0\0\x03",
@@ -83,11 +78,7 @@ async fn a_bad_postgresql_reply_ends_only_its_session() {
     ] {
         let tamper = Tamper::start(server, "say it", once(nonsense)).await;
         let gateway = bed
-            .gateway_with(|config| {
-                if let Upstream::Postgres(postgres) = &mut config.upstream {
-                    postgres.port = tamper.address.port();
-                }
-            })
+            .gateway_of(&bed.settings_at(tamper.address), |_| {})
             .await;
         let (mut raw, mut other) = (
             bed.raw(gateway.address).await,
@@ -109,7 +100,7 @@ async fn a_bad_postgresql_reply_ends_only_its_session() {
 async fn endless_scram_rounds_are_refused() {
     let bed = Bed::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
+    let url = bed.url("fence_gateway:secret", listener.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut bytes = vec![0; 4096];
@@ -124,12 +115,7 @@ async fn endless_scram_rounds_are_refused() {
             stream.write_all(&msg(b'R', &first)).await.unwrap();
         }
     });
-    let text = bed
-        .config_text()
-        .replace("fence_gateway@", "fence_gateway:secret@");
-    let to_server = format!(":{}/", bed.server.port());
-    let text = text.replace(&to_server, &format!(":{port}/"));
-    let config = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
+    let config = bed.parse(&bed.settings().with_url(&url));
     let Upstream::Postgres(postgres) = &config.upstream else {
         panic!("not PostgreSQL")
     };
@@ -153,7 +139,7 @@ fn one_column() -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_mariadb_admin_replies_do_no_harm() {
     let bed = MysqlBed::new().await;
-    let server = ([127, 0, 0, 1], bed.server.port()).into();
+    let server = bed.server_address();
     // Choose a row limit whose bytes spell "tamp", so that the tampering proxy recognises the
     // query.
     let most = i32::from_le_bytes(*b"tamp");
@@ -199,7 +185,7 @@ fn counted(answer: Answer) -> (Answer, Arc<AtomicUsize>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_redis_admin_replies_do_no_harm() {
-    let bed = RedisBed::new().await;
+    let bed = Fixture::new(Database::Redis).await;
     for (answer, said) in [
         (
             without_end("*2000000000\r\n", "$5\r\nxxxxx\r\n".repeat(5000)),
@@ -211,27 +197,27 @@ async fn bad_redis_admin_replies_do_no_harm() {
         (once("HTTP/1.1 200 OK\r\n\r\n"), "understood"),
     ] {
         let (answer, requests) = counted(answer);
-        let tamper = Tamper::start(bed.direct(), "m:tampered/1", answer).await;
-        let port = |port: u16| format!("port = {port}\n");
-        let (from, to) = (port(bed.server.port()), port(tamper.address.port()));
-        let text = bed.config_text().replace(&from, &to);
+        let tamper = Tamper::start(bed.server_address(), "m:tampered/1", answer).await;
         // Raise the admission timeout, because a busy machine takes long to read the forged
         // response.
         let patient = |config: &mut Config| config.admission_timeout = Duration::from_secs(120);
-        let gateway = bed.gateway_of(&text, patient).await;
-        let mut other = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+        let gateway = bed
+            .gateway_of(&bed.settings_at(tamper.address), patient)
+            .await;
+        let mut other = bed.app(gateway.address).await;
+        other.run(&bed.present(&[("orders/1", 5)])).await;
         let mut app = bed.app(gateway.address).await;
-        let refusal = app.show(&[("tampered/1", 5)]).await;
+        let refusal = app.refusal(&bed.present(&[("tampered/1", 5)])).await;
         assert!(
-            refusal.starts_with("-FENCED FN004") && refusal.contains(said),
+            refusal.code == "FN004" && refusal.contains(said),
             "{refusal}"
         );
         // Expect two requests to Redis: one admits the ticket, and one deletes the user that the
         // failed admission may have created.
         until(async || requests.load(Ordering::SeqCst) >= 2).await;
         assert!(tamper.said() < ENOUGH, "{} bytes were taken", tamper.said());
-        assert_eq!(other.ask(&["SET", "orders:1", "v"]).await, "+OK");
-        assert_eq!(app.show(&[("orders/1", 5)]).await, "+OK");
+        other.run("SET orders:1 v").await;
+        app.run(&bed.present(&[("orders/1", 5)])).await;
         assert_eq!(requests.load(Ordering::SeqCst), 2, "a request was repeated");
         assert!(tamper.said() < ENOUGH, "{} bytes were taken", tamper.said());
     }

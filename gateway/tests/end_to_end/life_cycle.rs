@@ -5,15 +5,16 @@ mod servers;
 
 use std::path::PathBuf;
 
-use lockd::dev::DevCell;
-use lockd_client::{Client, LockGuard};
+use lockd_client::LockGuard;
 use rustix::process::Signal;
 
-use self::servers::{Connection, Servers};
-use crate::common::{GatewayProcess, PATIENCE, login, run_gateway, start_gateway, until};
+use self::servers::Servers;
+use crate::common::{
+    Connection, Failure, GatewayProcess, LiveCell, run_gateway, start_gateway, until,
+};
 
 /// A write that no job commits.
-const STALE_WRITE: &str = "begin; insert into runs values (0)";
+const STALE_WRITE: &[&str] = &["begin", "insert into runs values (0)"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replication_outlasts_a_fence_on_postgres() {
@@ -26,18 +27,11 @@ async fn replication_outlasts_a_fence_on_mariadb_or_mysql() {
 }
 
 async fn live(servers: Servers) {
-    let (cell, dir) = (DevCell::start(None).unwrap(), tempfile::tempdir().unwrap());
-    let (config, identity) = (dir.path().join("gateway.toml"), cell.gateway_config());
-    let section = servers.section();
-    let text = format!("listen = '127.0.0.1:0'\n{section}\n[cell]\nclient_config = {identity:?}");
-    std::fs::write(&config, text).unwrap();
-    let client = Client::builder().config_file(cell.client_config()).unwrap();
-    let client = client.ttl(PATIENCE).connect_timeout(PATIENCE);
-    let client = client.connect().await.unwrap();
+    let (cell, dir) = (LiveCell::start().await, tempfile::tempdir().unwrap());
     let mut site = Site {
+        config: cell.behind(servers.settings()).write(&dir),
         servers,
-        config,
-        client,
+        cell,
         runs: 0,
     };
 
@@ -69,7 +63,7 @@ async fn live(servers: Servers) {
 struct Site {
     servers: Servers,
     config: PathBuf,
-    client: Client,
+    cell: LiveCell,
     /// The number of completed jobs. Each has added the row with its number.
     runs: u32,
 }
@@ -88,15 +82,15 @@ impl Site {
         guard.release().await.unwrap();
         self.run_job(other).await;
         frozen.signal(Signal::CONT);
-        assert!(holder.query("commit").await.is_err());
+        holder.refusal("commit").await;
         self.assert_healthy("a frozen holder").await;
     }
 
     /// Exchanges the servers' roles while a job is logged in.
     async fn switch_over(&mut self, gateways: &[GatewayProcess; 2], read_only: &str) {
-        let (guard, mut idle) = self.start_job(&gateways[0], "select 'idle'").await;
+        let (guard, mut idle) = self.start_job(&gateways[0], &["select 'idle'"]).await;
         let demoted_at = self.servers.switch_over(read_only).await;
-        assert!(idle.query(STALE_WRITE).await.is_err());
+        assert!(run_each(&mut idle, STALE_WRITE).await.is_err());
         guard.release().await.unwrap();
         for gateway in gateways {
             self.run_job(gateway).await;
@@ -108,25 +102,21 @@ impl Site {
     async fn run_job(&mut self, gateway: &GatewayProcess) {
         self.runs += 1;
         let id = self.runs;
-        let write = format!("delete from runs where id = {id}; insert into runs values ({id})");
-        let (guard, _) = self.start_job(gateway, &write).await;
+        let delete = format!("delete from runs where id = {id}");
+        let insert = format!("insert into runs values ({id})");
+        let (guard, _) = self.start_job(gateway, &[&delete, &insert]).await;
         guard.release().await.unwrap();
     }
 
     /// Logs in under the lock and runs statements. Retries until the gateway has found the primary.
-    async fn start_job(&self, gateway: &GatewayProcess, sql: &str) -> (LockGuard, Connection) {
-        let guard = self.client.lock("nightly").acquire().await.unwrap();
-        let user = login(&[("nightly", guard.token().0)], "job");
-        let url = format!(
-            "{}://{user}@{}/shop",
-            self.servers.scheme(),
-            gateway.address
-        );
+    async fn start_job(&self, gateway: &GatewayProcess, sql: &[&str]) -> (LockGuard, Connection) {
+        let (guard, user) = self.cell.acquire_as("nightly", "job").await;
+        let url = self.servers.url(&user, gateway.address);
         let attempt = async || {
             let mut job = Connection::open(&url).await?;
-            job.query(sql).await.map(|_| job)
+            run_each(&mut job, sql).await.map(|()| job)
         };
-        let mut job = Err(String::new());
+        let mut job = Err(Failure::default());
         until(async || {
             let next = attempt().await;
             if let Some(error) = next
@@ -149,8 +139,16 @@ impl Site {
         let expected = Vec::from_iter((1..=self.runs).map(|id| id.to_string()));
         for server in 0..2 {
             let mut admin = self.servers.admin(server).await;
-            let rows = admin.rows("select concat(id) from runs order by id").await;
+            let rows = admin.run("select id from runs order by id").await;
             assert_eq!(rows, expected, "server {server} after {step}");
         }
     }
+}
+
+/// Runs statements until one fails.
+async fn run_each(connection: &mut Connection, statements: &[&str]) -> Result<(), Failure> {
+    for sql in statements {
+        connection.try_run(sql).await?;
+    }
+    Ok(())
 }

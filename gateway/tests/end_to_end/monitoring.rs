@@ -2,37 +2,49 @@
 //! sockets towards clients and servers.
 
 use std::os::unix::fs::FileTypeExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use gateway::backend::postgres::install;
 use gateway::config::{Config, Upstream};
 use gateway::process;
-use mysql_async::{Conn, OptsBuilder};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixStream};
 use tokio::task::JoinHandle;
-use tokio_postgres::{Client, NoTls};
 
-use crate::common::mysql::MysqlBed;
-use crate::common::presenting::{transact_in_mysql, transact_in_postgres};
 use crate::common::redis::RedisBed;
-use crate::common::{Bed, in_time, refused, ticket};
+use crate::common::{
+    Connection, Database, Fixture, GatewayConfig, PATIENCE, in_time, store_settings, ticket,
+};
+
+/// The name under which PostgreSQL's clients find a socket for the port 6543.
+const POSTGRES_SOCKET: &str = ".s.PGSQL.6543";
 
 /// Writes a configuration into a directory, and starts its gateway.
-async fn serve(dir: &Path, text: &str) -> JoinHandle<()> {
-    let file = dir.join("gateway.toml");
-    std::fs::write(&file, text).unwrap();
-    let config = Config::parse(&file, text).unwrap();
+async fn serve(dir: &Path, settings: &GatewayConfig) -> JoinHandle<()> {
+    let config = Config::load(&settings.write(dir)).unwrap();
     let (_, serving) = process::bind(&config).await.unwrap();
     tokio::spawn(serving)
 }
 
-/// Rewrites a configuration to use Unix sockets for clients and for metrics.
-fn on_sockets(text: &str, listen: &str) -> String {
-    let sockets = format!("listen = \"unix:{listen}\"\nmetrics = \"unix:metrics\"");
-    text.replace("listen = \"127.0.0.1:0\"", &sockets)
+/// Changes a configuration to use Unix sockets for clients and for metrics.
+fn on_sockets(settings: GatewayConfig, listen: &str) -> GatewayConfig {
+    settings.with(&format!(
+        "listen = 'unix:{listen}'\nmetrics = 'unix:metrics'"
+    ))
+}
+
+/// Makes a MariaDB gateway reach its server over the server's Unix socket.
+pub(crate) fn to_mysql_socket(fixture: &Fixture) -> GatewayConfig {
+    let (socket, database) = (fixture.server.directory().join("socket"), &fixture.database);
+    let server = format!("host = {socket:?}\nuser = 'fence_gateway'\ndatabase = '{database}'");
+    fixture.settings().without("mysql.url").with_server(&server)
+}
+
+/// Returns the address of a PostgreSQL socket in a URL.
+fn socket_address(dir: &Path, port: u16) -> String {
+    format!("{}:{port}", dir.display()).replace('/', "%2F")
 }
 
 pub(crate) async fn get(dir: &Path, path: &str) -> String {
@@ -52,21 +64,13 @@ pub(crate) fn metric(metrics: &str, name: &str, labels: &str) -> f64 {
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-/// Connects over the socket in `dir`, with a start-up ticket for `orders/1` if a token is given.
-async fn postgres(dir: &Path, database: &str, application: &str, token: Option<u64>) -> Client {
-    let mut config = tokio_postgres::Config::new();
-    if let Some(token) = token {
-        config.options(format!("-c fence.ticket={}", ticket("orders/1", token)));
-    }
-    config
-        .host_path(dir)
-        .port(6543)
-        .user("app")
-        .dbname(database);
-    let config = config.application_name(application);
-    let (client, connection) = config.connect(NoTls).await.unwrap();
-    tokio::spawn(connection);
-    client
+/// Connects over the gateway's socket, with a start-up ticket for `orders/1` if a token is given.
+async fn postgres(bed: &Fixture, application: &str, token: Option<u64>) -> Connection {
+    let url = bed.url("app", socket_address(bed.dir.path(), 6543));
+    let url = format!("{url}?application_name={application}");
+    let ticket = token.map(|token| ticket("orders/1", token));
+    let connected = Connection::open_within(&url, ticket.as_deref(), PATIENCE).await;
+    connected.unwrap()
 }
 
 fn command(dir: &Path, arguments: &[&str]) -> String {
@@ -86,23 +90,20 @@ const WRITE: &str = "update orders set v = 'x' where id = 1";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_are_counted_and_attributed_to_clients() {
-    let bed = Bed::new().await;
+    let bed = Fixture::new(Database::Postgres).await;
     let dir = bed.dir.path().to_owned();
-    let tcp = format!("127.0.0.1:{}", bed.server.port());
-    let text = on_sockets(&bed.config_text(), ".s.PGSQL.6543");
-    let directory = bed.server.directory().display().to_string();
-    let socket = directory.replace('/', "%2F") + &format!(":{}", bed.server.port());
-    let serving = serve(&dir, &text.replace(&tcp, &socket)).await;
+    let settings = bed.settings_at(socket_address(bed.server.directory(), bed.server.port()));
+    let serving = serve(&dir, &on_sockets(settings, POSTGRES_SOCKET)).await;
 
-    let old = postgres(&dir, &bed.database, "worker", None).await;
-    let write_as_old = async || transact_in_postgres(&old, &ticket("orders/1", 5), &[WRITE]).await;
-    write_as_old().await.unwrap();
-    let _new = postgres(&dir, &bed.database, "worker", Some(7)).await;
+    let (mut old, older) = (postgres(&bed, "worker", None).await, ticket("orders/1", 5));
+    old.transact(&older, &[WRITE]).await.unwrap();
+    let _new = postgres(&bed, "worker", Some(7)).await;
     for _ in 0..4 {
-        assert_eq!(refused(write_as_old().await).0, "FN001");
+        let late = old.transact(&older, &[WRITE]).await;
+        assert_eq!(late.unwrap_err().code, "FN001");
     }
-    let none = postgres(&dir, &bed.database, "report", None).await;
-    assert_eq!(refused(none.batch_execute(WRITE).await).0, "FN002");
+    let mut none = postgres(&bed, "report", None).await;
+    assert_eq!(none.refusal(WRITE).await.code, "FN002");
 
     let metrics = get(&dir, "/metrics").await;
     let value =
@@ -154,33 +155,19 @@ async fn refusals_are_counted_and_attributed_to_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mariadb_and_redis_work_over_unix_sockets() {
-    let bed = MysqlBed::new().await;
+    let bed = Fixture::new(Database::Mysql).await;
     let dir = bed.dir.path().to_owned();
-    let socket = bed.server.directory().join("socket");
-    let url = bed.server.url("fence_gateway", &bed.database);
-    let settings = format!(
-        "host = \"{}\"\nuser = \"fence_gateway\"\ndatabase = \"{}\"",
-        socket.display(),
-        bed.database
-    );
-    let text = bed
-        .config_text()
-        .replace(&format!("url = \"{url}\""), &settings);
-    let serving = serve(&dir, &on_sockets(&text, "mysql.sock")).await;
-    let path = dir.join("mysql.sock").display().to_string();
-    let opts = || {
-        let opts = OptsBuilder::default().socket(Some(path.clone()));
-        opts.user(Some("app")).db_name(Some(bed.database.clone()))
-    };
-    let (mut old, mut new) = (
-        Conn::new(opts()).await.unwrap(),
-        Conn::new(opts()).await.unwrap(),
-    );
+    let serving = serve(&dir, &on_sockets(to_mysql_socket(&bed), "mysql.sock")).await;
+    // The socket takes the place of the host in this URL.
+    let url = bed.url("app", bed.server.address());
+    let url = format!("{url}?socket={}/mysql.sock", dir.display());
+    let mut old = Connection::open(&url).await.unwrap();
+    let mut new = Connection::open(&url).await.unwrap();
     let [older, newer] = [5, 7].map(|token| bed.tickets(&[("orders/1", token)]));
-    transact_in_mysql(&mut old, &older, &[WRITE]).await.unwrap();
-    transact_in_mysql(&mut new, &newer, &[]).await.unwrap();
-    let late = transact_in_mysql(&mut old, &older, &[WRITE]).await;
-    assert_eq!(crate::common::mysql::refused(late).0, "FN001");
+    old.transact(&older, &[WRITE]).await.unwrap();
+    new.transact(&newer, &[]).await.unwrap();
+    let late = old.transact(&older, &[WRITE]).await;
+    assert_eq!(late.unwrap_err().code, "FN001");
     let metrics = get(&dir, "/metrics").await;
     let name = "lockd_gateway_refusals_total";
     let labels = format!("code=\"FN001\",locks=\"{}/orders/%\"", bed.database);
@@ -190,9 +177,8 @@ async fn mariadb_and_redis_work_over_unix_sockets() {
     let bed = RedisBed::with(&["--unixsocket", "socket"]).await;
     let dir = bed.dir.path().to_owned();
     let socket = bed.server.directory().join("socket");
-    let host = format!("host = \"{}\"", socket.display());
-    let text = bed.config_text().replace("host = \"127.0.0.1\"", &host);
-    let serving = serve(&dir, &on_sockets(&text, "redis.sock")).await;
+    let settings = bed.settings().with_server(&format!("host = {socket:?}"));
+    let serving = serve(&dir, &on_sockets(settings, "redis.sock")).await;
     let mut app = UnixStream::connect(dir.join("redis.sock")).await.unwrap();
     app.write_all(b"AUTH app app\r\nCLIENT SETNAME worker\r\nFLUSHALL\r\nSET orders:1 x\r\n")
         .await
@@ -222,9 +208,7 @@ async fn mariadb_and_redis_work_over_unix_sockets() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_refusals_are_counted_and_attributed() {
-    let cell = "[cell]\nclient_config = \"client.toml\"\n";
-    let store =
-        format!("[store]\ndata = \"store\"\n[[guard]]\nkey = \"o\"\nlock = \"o/%\"\n{cell}");
+    let store = store_settings().with("guard = [{ key = 'o', lock = 'o/%' }]");
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap();
     tokio::spawn(async move {
@@ -235,15 +219,14 @@ async fn http_refusals_are_counted_and_attributed() {
             }
         }
     });
-    let http = format!(
-        "[http]\nurl = \"http://{address}\"\nlock = \"gateways/x\"\nsettle = \"1s\"\n\
-         [[guard]]\npath = \"/o\"\nlock = \"o/%\"\n{cell}"
-    );
-    for (upstream, path) in [(store, "/kv/o"), (http, "/o")] {
+    let http = store_settings().without("store").with(&format!(
+        "http = {{ url = 'http://{address}', lock = 'gateways/x', settle = '1s' }}
+         guard = [{{ path = '/o', lock = 'o/%' }}]"
+    ));
+    for (settings, path) in [(store, "/kv/o"), (http, "/o")] {
         let dir = tempfile::tempdir().unwrap();
         crate::common::write_client_config(&dir.path().join("client.toml"));
-        let text = format!("listen = \"127.0.0.1:0\"\n{upstream}");
-        let serving = serve(dir.path(), &on_sockets(&text, "listen")).await;
+        let serving = serve(dir.path(), &on_sockets(settings, "listen")).await;
         let mut client = UnixStream::connect(dir.path().join("listen"))
             .await
             .unwrap();
@@ -269,16 +252,15 @@ async fn http_refusals_are_counted_and_attributed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_logs_refusals_and_removes_its_socket() {
-    let bed = Bed::new().await;
+    let bed = Fixture::new(Database::Postgres).await;
     let dir = bed.dir.path().to_owned();
-    let text = on_sockets(&bed.config_text(), ".s.PGSQL.6543");
-    std::fs::write(dir.join("gateway.toml"), text).unwrap();
-    let socket: PathBuf = dir.join(".s.PGSQL.6543");
+    let file = on_sockets(bed.settings(), POSTGRES_SOCKET).write(&dir);
+    let socket = dir.join(POSTGRES_SOCKET);
     // A killed gateway leaves its socket file behind.
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
     let mut child = Command::new(env!("CARGO_BIN_EXE_gateway"))
         .args(["serve", "--config"])
-        .arg(dir.join("gateway.toml"))
+        .arg(file)
         .env("RUST_LOG", "warn")
         .env("NO_COLOR", "1")
         .stdout(Stdio::piped())
@@ -290,9 +272,9 @@ async fn a_process_logs_refusals_and_removes_its_socket() {
     std::io::BufRead::read_line(&mut std::io::BufReader::new(stdout), &mut line).unwrap();
     assert_eq!(line, format!("listening on unix:{}\n", socket.display()));
     assert!(std::fs::metadata(&socket).unwrap().file_type().is_socket());
-    let app = postgres(&dir, &bed.database, "worker", None).await;
+    let mut app = postgres(&bed, "worker", None).await;
     for _ in 0..20 {
-        assert_eq!(refused(app.batch_execute(WRITE).await).0, "FN002");
+        assert_eq!(app.refusal(WRITE).await.code, "FN002");
     }
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     let output = child.wait_with_output().unwrap();
@@ -313,46 +295,40 @@ async fn a_process_logs_refusals_and_removes_its_socket() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observing_fence_spares_only_guard_rules() {
-    let bed = Bed::new().await;
+    let bed = Fixture::new(Database::Postgres).await;
     let dir = bed.dir.path().to_owned();
-    let by_rows = "[[guard]]\ntable = \"free\"\nlock = \"free/{id}\"\n";
-    let require = on_sockets(&bed.config_text(), ".s.PGSQL.6543") + by_rows;
-    let observe = format!("policy = \"observe\"\n{require}");
-    let install = async |text: &str| {
-        std::fs::write(dir.join("gateway.toml"), text).unwrap();
-        let config = Config::parse(&dir.join("gateway.toml"), text).unwrap();
+    let require = on_sockets(bed.settings(), POSTGRES_SOCKET).with_guard("free", "free/{id}");
+    let observe = require.clone().with("policy = 'observe'");
+    let install = async |settings: &GatewayConfig| {
+        let config = Config::load(&settings.write(&dir)).unwrap();
         let Upstream::Postgres(postgres) = &config.upstream else {
             panic!("not PostgreSQL")
         };
         // A gateway must not start on a fence that was installed with the other policy.
         assert!(process::bind(&config).await.is_err());
-        let url = bed.server.url("postgres", &bed.database);
+        let url = bed.admin_url();
         install::install(postgres, Some(&url)).await.unwrap();
     };
     install(&observe).await;
     assert!(command(&dir, &["check"]).contains("only OBSERVES 3 guard rules"));
     let serving = serve(&dir, &observe).await;
 
-    let connect =
-        async |application, token| postgres(&dir, &bed.database, application, token).await;
-    let old = connect("old", None).await;
-    old.batch_execute(WRITE).await.unwrap();
+    let connect = async |application, token| postgres(&bed, application, token).await;
+    let mut old = connect("old", None).await;
+    old.run(WRITE).await;
     let rows = "insert into free values (1, 'x'), (2, 'x')";
-    old.batch_execute(rows).await.unwrap();
-    old.batch_execute("truncate free").await.unwrap();
-    let old = connect("old", Some(5)).await;
-    old.batch_execute("begin").await.unwrap();
-    old.batch_execute(WRITE).await.unwrap();
-    let new = connect("new", Some(7)).await;
-    assert!(old.batch_execute("commit").await.is_err());
-    let old = connect("old", None).await;
-    let stale = format!(
-        "begin; set local fence.ticket = '{}'",
-        ticket("orders/1", 5)
-    );
-    assert_eq!(refused(old.batch_execute(&stale).await).0, "FN001");
-    old.batch_execute("rollback").await.unwrap();
-    new.batch_execute(WRITE).await.unwrap();
+    old.run(rows).await;
+    old.run("truncate free").await;
+    let mut old = connect("old", Some(5)).await;
+    old.run("begin").await;
+    old.run(WRITE).await;
+    let mut new = connect("new", Some(7)).await;
+    old.refusal("commit").await;
+    let mut old = connect("old", None).await;
+    let stale = format!("begin; {}", bed.present(&[("orders/1", 5)]));
+    assert_eq!(old.refusal(&stale).await.code, "FN001");
+    old.run("rollback").await;
+    new.run(WRITE).await;
 
     let refusals = command(&dir, &["refusals", "--json"]);
     let refusals: serde_json::Value = serde_json::from_str(&refusals).unwrap();
@@ -375,9 +351,9 @@ async fn an_observing_fence_spares_only_guard_rules() {
     // Once `policy = "require"` is installed, it applies at once. A client that has already
     // presented a ticket can still write.
     install(&require).await;
-    new.batch_execute(WRITE).await.unwrap();
+    new.run(WRITE).await;
     for write in [WRITE, rows] {
-        assert!(refused(old.batch_execute(write).await).0.starts_with("FN"));
+        assert!(old.refusal(write).await.code.starts_with("FN"));
     }
     serving.abort();
 }

@@ -1,17 +1,16 @@
 //! Gateways that are killed or paused, servers that crash, and the commands around them.
 
-use std::io::Write as _;
-use std::os::unix::net::UnixStream;
 use std::process::Command;
-use std::sync::Arc;
 
+use lockd_testbed::Server;
 use rustix::process::Signal;
 use tokio_postgres::NoTls;
 
-use crate::common::presenting::connect_to_postgres;
 use crate::common::raw::query;
-use crate::common::{Bed, connect, granted, refused, start_gateway, try_connect};
-use crate::common::{run_gateway, ticket, until};
+use crate::common::{
+    Bed, Connection, Database, Fixture, GatewayConfig, Watched, connect, granted, refused,
+    run_gateway, start_server, ticket, try_connect, until,
+};
 
 const WRITE: &str = "update orders set v = 'old' where id = 1";
 
@@ -61,12 +60,7 @@ async fn a_resumed_gateway_lets_no_stale_write_through() {
         );
     }
     assert_eq!(bed.value("orders").await, "new");
-    let admin = bed.admin().await;
-    let row = admin
-        .query_one("select v from orders where id = 2", &[])
-        .await
-        .unwrap();
-    assert_eq!(row.get::<_, String>(0), "new");
+    assert_eq!(bed.sql("select v from orders where id = 2").await, ["new"]);
 }
 
 /// A rebuilt table has no trigger, so relayed writes to it would not be refused.
@@ -106,36 +100,24 @@ async fn a_missing_trigger_stops_the_service() {
 
 #[tokio::test]
 async fn after_a_crash_only_granted_tokens_are_admitted() {
-    let mut bed = Bed::on(Arc::new(crate::common::start_server())).await;
-    bed.cell = granted(&[("orders/1", 8)], 20);
-    let gateway = bed.gateway().await;
-    let url = bed.url("app", gateway.address);
-    let holder = async |lock, token| connect_to_postgres(&url, &ticket(lock, token)).await;
-    let before = holder("orders/1", 8).await.unwrap();
+    let mut fixture = Fixture::alone(Database::Postgres).await;
+    fixture.cell = granted(&[("orders/1", 8)], 20);
+    let gateway = fixture.gateway().await;
+    let url = fixture.url("app", gateway.address);
+    let holder = async |lock, token| Connection::open_under(&url, &ticket(lock, token)).await;
+    let mut before = holder("orders/1", 8).await.unwrap();
     before
-        .batch_execute("update orders set v = 'before' where id = 1")
-        .await
-        .unwrap();
-    let server = bed.0.server;
-    let mut server = Arc::into_inner(server).unwrap();
-    for crash in [true, false] {
-        if crash {
-            server.crash()
-        } else {
-            server.stop()
-        }
-        server.run().unwrap();
-        let app = connect(&url).await;
-        assert_eq!(
-            refused(app.batch_execute("update orders set v = 'x'").await).0,
-            "FN002"
-        );
+        .run("update orders set v = 'before' where id = 1")
+        .await;
+    for end in [Server::crash, Server::stop] {
+        end(fixture.own_server());
+        fixture.own_server().run().unwrap();
+        let mut app = fixture.app(gateway.address).await;
+        assert_eq!(app.refusal("update orders set v = 'x'").await.code, "FN002");
         // The server has no mark for this token, and the cell no longer grants it.
-        assert_eq!(refused(holder("orders/2", 9).await).0, "FN001");
-        let app = holder("orders/1", 8).await.unwrap();
-        app.batch_execute("update orders set v = 'after' where id = 1")
-            .await
-            .unwrap();
+        assert_eq!(holder("orders/2", 9).await.err().unwrap().code, "FN001");
+        let mut app = holder("orders/1", 8).await.unwrap();
+        app.run("update orders set v = 'after' where id = 1").await;
         holder("orders/3", 21).await.unwrap();
     }
 }
@@ -153,19 +135,15 @@ async fn blocking_prepared_transaction_is_awaited_and_named() {
         format!("begin; set local fence.ticket = '{passes}'; {WRITE}; prepare transaction 'p'");
     bed.bypass().await.batch_execute(&sql).await.unwrap();
     let (url, new) = (bed.url("app", gateway.address), ticket("orders/1", 6));
-    let waiting = tokio::spawn(async move { connect_to_postgres(&url, &new).await });
+    let waiting = tokio::spawn(async move { Connection::open_under(&url, &new).await });
     bed.until_admission_is_blocked(6).await;
     assert!(
         !waiting.is_finished(),
         "admitted while an older write was pending"
     );
-    let admin = bed.admin().await;
-    admin.batch_execute("rollback prepared 'p'").await.unwrap();
-    let other = waiting.await.unwrap().unwrap();
-    other
-        .batch_execute("update orders set v = 'new' where id = 1")
-        .await
-        .unwrap();
+    bed.sql("rollback prepared 'p'").await;
+    let mut other = waiting.await.unwrap().unwrap();
+    other.run("update orders set v = 'new' where id = 1").await;
     assert_eq!(bed.value("orders").await, "new");
 }
 
@@ -176,9 +154,9 @@ pub(crate) fn gateway(bed: &Bed, arguments: &[&str]) -> (Option<i32>, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_say_what_is_missing_and_mend_it() {
     // A private server, because this test damages a role that all databases share.
-    let bed = Bed::on(Arc::new(crate::common::start_server())).await;
-    let write = |text: &str| std::fs::write(bed.dir.path().join("gateway.toml"), text).unwrap();
-    write(&bed.config_text());
+    let bed = Bed::on(start_server().into()).await;
+    let write = |settings: GatewayConfig| settings.write(&bed.dir);
+    write(bed.settings());
     let (code, text) = gateway(&bed, &["check"]);
     assert!(
         code == Some(0) && text.contains("holds for 2 guard rules"),
@@ -232,20 +210,19 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
     admin.batch_execute(&printed).await.unwrap();
     assert_eq!(gateway(&bed, &["check"]).0, Some(0));
 
-    let as_application = bed.config_text().replace("fence_gateway@", "app@");
-    write(&as_application);
+    write(
+        bed.settings()
+            .with_url(&bed.url("app", bed.server.address())),
+    );
     let (code, text) = gateway(&bed, &["check"]);
     assert!(
         code == Some(1) && text.contains("grant execute on function fence.admit"),
         "{text}"
     );
-    write(&bed.config_text().replace("lock =", "lok ="));
+    write(bed.settings().with("guard = [{ table = 'a', lok = 'a' }]"));
     let (code, text) = gateway(&bed, &["serve"]);
     assert!(code == Some(2) && text.contains("lok"), "{text}");
-    write(
-        &bed.config_text()
-            .replace(&format!(":{}/", bed.server.port()), ":1/"),
-    );
+    write(bed.settings_at("127.0.0.1:1"));
     let (code, text) = gateway(&bed, &["serve"]);
     assert!(code == Some(3) && text.contains("cannot connect"), "{text}");
     assert_eq!(gateway(&bed, &["nonsense"]).0, Some(2));
@@ -254,12 +231,8 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrators_url_installs_for_a_role_that_may_not() {
     let bed = Bed::new().await;
-    let admin = bed.admin().await;
-    admin
-        .batch_execute("drop schema fence cascade")
-        .await
-        .unwrap();
-    std::fs::write(bed.dir.path().join("gateway.toml"), bed.config_text()).unwrap();
+    bed.sql("drop schema fence cascade").await;
+    bed.settings().write(&bed.dir);
     let (code, text) = gateway(&bed, &["check"]);
     assert!(
         code == Some(1) && text.contains("gateway install"),
@@ -267,7 +240,7 @@ async fn an_administrators_url_installs_for_a_role_that_may_not() {
     );
     let (code, _) = gateway(&bed, &["install", "--backups-prepared"]);
     assert_ne!(code, Some(0));
-    let url = bed.server.url("postgres", &bed.database);
+    let url = bed.admin_url();
     let (code, text) = gateway(&bed, &["install", "--backups-prepared", "--admin", &url]);
     assert!(code == Some(0) && text.contains("2 tables"), "{text}");
     assert_eq!(gateway(&bed, &["check"]).0, Some(0));
@@ -286,13 +259,10 @@ async fn a_gateway_ends_cleanly_on_a_signal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_refuses_new_clients_and_keeps_sessions() {
     let bed = Bed::new().await;
-    let file = bed.dir.path().join("gateway.toml");
-    let text = format!("metrics = \"unix:metrics\"\n{}", bed.config_text());
-    std::fs::write(&file, text).unwrap();
-    let gateway = start_gateway(&file);
+    let gateway = Watched::start(bed.settings()).await;
     let drain = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
-        command.args(["drain", "--config"]).arg(&file);
+        command.args(["drain", "--config"]).arg(gateway.file());
         command
     };
     let mut session = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
@@ -303,9 +273,7 @@ async fn a_drain_refuses_new_clients_and_keeps_sessions() {
         left.status.code() == Some(1) && said.contains("continue: 1"),
         "{said}"
     );
-    let mut metrics = UnixStream::connect(bed.dir.path().join("metrics")).unwrap();
-    metrics.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").unwrap();
-    let ready = std::io::read_to_string(metrics).unwrap();
+    let ready = gateway.page("/readyz").await;
     assert!(
         ready.contains(" 503 ") && ready.ends_with("draining\n"),
         "{ready}"

@@ -4,100 +4,78 @@
 #[cfg(target_os = "linux")]
 mod idle;
 
-use std::path::Path;
-use std::sync::Arc;
-
-use mysql_async::prelude::Queryable;
-
-use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::{Client, RedisBed};
-use crate::common::{self, Bed, GatewayProcess, start_gateway, until};
-use crate::monitoring::{get, metric};
+use crate::common::{Database, Fixture, GatewayConfig, Watched, until};
 
 /// More sessions than the gateway has connections for admissions.
 const SESSIONS: u64 = 6;
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 
-async fn serve(dir: &Path, text: &str) -> GatewayProcess {
-    let file = dir.join("gateway.toml");
-    std::fs::write(&file, format!("metrics = \"unix:metrics\"\n{text}")).unwrap();
-    let gateway = start_gateway(&file);
-    until(async || is_ready(dir).await).await;
+async fn serve(settings: GatewayConfig) -> Watched {
+    let gateway = Watched::start(settings).await;
+    until(async || gateway.is_ready().await).await;
     gateway
 }
 
-async fn is_ready(dir: &Path) -> bool {
-    get(dir, "/readyz").await.contains(" 200 ")
+/// Makes the SQL server refuse the gateway's new connections.
+async fn refuse_gateway(fixture: &Fixture) {
+    let refuse = fixture.kind.choose(
+        "alter role fence_gateway connection limit 0",
+        "alter user fence_gateway@'%' identified by 'rotated'",
+    );
+    fixture.sql(refuse).await;
 }
 
-/// Waits for a periodic check that cannot run, and checks that it has stopped nothing.
-async fn outlast_a_failed_check(dir: &Path) {
-    let value = async |name: &str| metric(&get(dir, "/metrics").await, name, "");
-    until(async || value("lockd_gateway_problems").await > 0.0).await;
-    assert!(value("lockd_gateway_fence_open").await < 1.0);
-    assert!(is_ready(dir).await);
+async fn serve_over_the_open_connections(fixture: &Fixture) -> Watched {
+    let gateway = serve(fixture.settings()).await;
+    refuse_gateway(fixture).await;
+    // Each holder stays in its transaction, so that the next one has to end it.
+    let mut sessions = Vec::new();
+    for token in 1..=SESSIONS {
+        let mut session = fixture
+            .holder(gateway.address, &[("orders/1", token)])
+            .await;
+        session.run_all(&["begin", WRITE]).await;
+        sessions.push(session);
+    }
+    sessions.pop().unwrap().run("commit").await;
+    for mut stale in sessions {
+        stale.refusal("commit").await;
+    }
+    gateway
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgresql_holders_are_served_over_the_open_connections() {
-    let bed = Bed::on(Arc::new(common::start_server())).await;
-    let gateway = serve(bed.dir.path(), &bed.config_text()).await;
-    let admin = bed.admin().await;
-    let limit = |most: i32| format!("alter role fence_gateway connection limit {most}");
-    admin.batch_execute(&limit(0)).await.unwrap();
-    // Each holder stays in its transaction, so that the next one has to end it.
-    let mut sessions = Vec::new();
-    for token in 1..=SESSIONS {
-        let session = bed.holder(gateway.address, &[("orders/1", token)]).await;
-        for sql in ["begin", WRITE] {
-            session.batch_execute(sql).await.unwrap();
-        }
-        sessions.push(session);
-    }
-    let last = sessions.pop().unwrap();
-    last.batch_execute("commit").await.unwrap();
-    for stale in sessions {
-        assert!(stale.batch_execute("commit").await.is_err());
-    }
+    let fixture = Fixture::alone(Database::Postgres).await;
+    let gateway = serve_over_the_open_connections(&fixture).await;
 
     // The gateway stops sharing one connection once it can open others.
-    let own = "select count(*) from pg_stat_activity where usename = 'fence_gateway' \
-               and query not like '%pg_is_in_recovery%'";
-    let count = async || admin.query_one(own, &[]).await.unwrap().get::<_, i64>(0);
-    admin.batch_execute(&limit(-1)).await.unwrap();
+    let own = fixture.connection_count_query("fence_gateway");
+    let own = own + " and query not like '%pg_is_in_recovery%'";
+    let mut admin = fixture.admin().await;
+    admin
+        .run("alter role fence_gateway connection limit -1")
+        .await;
+    let latest = [("orders/1", SESSIONS)];
     until(async || {
-        bed.holder(gateway.address, &[("orders/1", SESSIONS)]).await;
-        count().await > 3
+        fixture.holder(gateway.address, &latest).await;
+        admin.number(&own).await > 3
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mariadb_holders_are_served_over_the_open_connections() {
-    let bed = MysqlBed::alone().await;
-    let gateway = serve(bed.dir.path(), &bed.config_text()).await;
-    let rotate = "alter user fence_gateway@'%' identified by 'rotated'";
-    bed.admin().await.query_drop(rotate).await.unwrap();
-    // Each holder stays in its transaction, so that the next one has to end it.
-    let mut sessions = Vec::new();
-    for token in 1..=SESSIONS {
-        let mut session = bed.holder(gateway.address, &[("orders/1", token)]).await;
-        mysql::run_all(&mut session, &["begin", WRITE]).await;
-        sessions.push(session);
-    }
-    let mut last = sessions.pop().unwrap();
-    mysql::run(&mut last, "commit").await.unwrap();
-    for mut stale in sessions {
-        assert!(mysql::run(&mut stale, "commit").await.is_err());
-    }
+    serve_over_the_open_connections(&Fixture::alone(Database::Mysql).await).await;
 }
 
 /// Starts a gateway whose first admission needs no lock service.
-async fn serve_redis(bed: &RedisBed) -> GatewayProcess {
+async fn serve_redis(bed: &RedisBed) -> Watched {
     let first = bed.gateway().await;
     bed.holder(first.address, &[("stock/1", 1)]).await;
-    serve(bed.dir.path(), &bed.config_text()).await
+    serve(bed.settings()).await
 }
 
 async fn write_as_holder(client: &mut Client, token: u64) {
@@ -112,7 +90,10 @@ async fn rotate_redis_password(bed: RedisBed) {
     assert_eq!(root.ask(&rotate).await, "+OK");
     let mut first = bed.app(gateway.address).await;
     write_as_holder(&mut first, 5).await;
-    outlast_a_failed_check(bed.dir.path()).await;
+    // A periodic check that cannot run stops nothing.
+    until(async || gateway.metric("problems").await > 0.0).await;
+    assert!(gateway.metric("fence_open").await < 1.0);
+    assert!(gateway.is_ready().await);
     write_as_holder(&mut first, 5).await;
     write_as_holder(&mut bed.app(gateway.address).await, 6).await;
     let stale = first.ask(&["SET", "orders:1", "stale"]).await;
@@ -141,6 +122,6 @@ async fn a_full_redis_serves_its_open_connections() {
             tokio::time::sleep(gateway::limits::SURVEY_PAUSE_MIN).await;
             write_as_holder(&mut holder, token).await;
         }
-        assert!(is_ready(bed.dir.path()).await);
+        assert!(gateway.is_ready().await);
     }
 }

@@ -8,12 +8,11 @@ use lockd_runtime::status_socket::{self, Answer};
 use mysql_async::prelude::Queryable;
 use rustix::process::Signal;
 
-use crate::common::mysql::{self, MysqlBed};
 use crate::common::raw::query;
-use crate::common::redis::{RedisBed, with_invoices};
+use crate::common::redis::{ROOT, RedisBed};
 use crate::common::{
-    Bed, http, in_time, present, refused, start_gateway, start_with, ticket, try_connect, until,
-    write_client_config,
+    Bed, Database, Fixture, Watched, http, in_time, mysql, present, refused, run_gateway,
+    start_with, store_settings, ticket, try_connect, until,
 };
 
 const WRITE: &str = "update orders set v = 'old' where id = 1";
@@ -21,7 +20,7 @@ const WRITE: &str = "update orders set v = 'old' where id = 1";
 #[tokio::test]
 async fn a_reload_applies_only_to_new_sessions() {
     let bed = Bed::new().await;
-    let gateway = bed.gateway_process();
+    let gateway = Watched::start(bed.settings()).await;
     let mut before = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let said = before
         .outcome(&[query("begin"), query(WRITE)].concat(), 2)
@@ -30,17 +29,11 @@ async fn a_reload_applies_only_to_new_sessions() {
     let superuser = bed.url("postgres", gateway.address);
     assert_eq!(refused(try_connect(&superuser).await).0, "28000");
 
-    let file = bed.dir.path().join("gateway.toml");
-    let changed = bed
-        .config_text()
-        .replace("[postgres]", "[postgres]\nallow_superusers = true");
+    let changed = bed.settings().with_server("allow_superusers = true");
     // A rule for a missing table is refused, and the configuration stays unchanged.
-    let wrong = changed.replace("public.orders", "public.nothing");
-    std::fs::write(&file, wrong).unwrap();
-    gateway.signal(Signal::HUP);
+    gateway.reload(changed.clone().with_guard("public.nothing", "orders/%"));
     assert_eq!(refused(try_connect(&superuser).await).0, "28000");
-    std::fs::write(&file, changed).unwrap();
-    gateway.signal(Signal::HUP);
+    gateway.reload(changed);
     until(async || try_connect(&superuser).await.is_ok()).await;
     let said = before.outcome(&query("commit"), 1).await;
     assert_eq!(said, ["done COMMIT"]);
@@ -57,47 +50,26 @@ async fn a_reload_applies_only_to_new_sessions() {
 #[tokio::test]
 async fn sessions_end_when_a_reload_changes_the_database() {
     let (bed, other) = (Bed::new().await, Bed::new().await);
-    let gateway = bed.gateway_process();
+    let gateway = Watched::start(bed.settings()).await;
     let mut oldest = bed.raw(gateway.address).await;
-    let file = bed.dir.path().join("gateway.toml");
     // The open session survives the first change of the configuration, but not the second.
-    let text = bed.config_text();
-    let changed = text.replace("[postgres]", "[postgres]\nallow_superusers = true");
-    std::fs::write(&file, &changed).unwrap();
-    gateway.signal(Signal::HUP);
-    until(async || {
-        try_connect(&bed.url("postgres", gateway.address))
-            .await
-            .is_ok()
-    })
-    .await;
+    gateway.reload(bed.settings().with_server("allow_superusers = true"));
+    until(async || bed.log_in("postgres", gateway.address).await.is_ok()).await;
     let said = oldest.outcome(&query("select 1"), 1).await;
     assert_eq!(said, ["done SELECT 1"]);
-    std::fs::write(&file, changed.replace(&bed.database, &other.database)).unwrap();
-    gateway.signal(Signal::HUP);
+    gateway.reload(other.settings().with_server("allow_superusers = true"));
     let said = oldest.until(1).await;
     assert!(said[0].starts_with("error 57P01"), "{said:?}");
 }
 
 #[tokio::test]
 async fn a_store_reload_names_settings_needing_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    write_client_config(&dir.path().join("client.toml"));
-    let (file, log) = (dir.path().join("gateway.toml"), dir.path().join("log"));
-    let configure = |settings: &str, data: &str, lock: &str| {
-        let text = format!(
-            "listen = \"127.0.0.1:0\"\nlog_format = \"json\"\n\
-             metrics = \"unix:metrics\"\n{settings}\n\
-             [store]\ndata = \"{data}\"\n[[guard]]\nkey = \"k\"\nlock = \"{lock}\"\n\
-             [cell]\nclient_config = \"client.toml\"\n"
-        );
-        std::fs::write(&file, text).unwrap();
+    let settings = |data: &str, lock: &str| {
+        let settings = store_settings().with("log_format = 'json'\nconnections = 1");
+        let rule = format!("guard = [{{ key = 'k', lock = '{lock}' }}]");
+        settings.set("store.data", data).with(&rule)
     };
-    configure("connections = 1", "data", "old");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
-    command.args(["serve", "--config"]).arg(&file);
-    command.stderr(std::fs::File::create(&log).unwrap());
-    let gateway = start_with(command);
+    let gateway = Watched::start(settings("data", "old")).await;
     let put = async |lock, token| {
         let ticket = ticket(lock, token);
         let reply = http::try_call(gateway.address, "PUT", "/kv/k", Some(&ticket), "x");
@@ -110,25 +82,21 @@ async fn a_store_reload_names_settings_needing_a_restart() {
                 .as_str()
                 .is_some_and(|it| it.contains(words))
         };
-        let is_there = async || std::fs::read_to_string(&log).unwrap().lines().any(has);
-        until(is_there).await;
+        until(async || gateway.log().lines().any(has)).await;
     };
     assert_eq!(put("old", 5).await, 204);
 
-    configure("connections = 1", "elsewhere", "new");
-    gateway.signal(Signal::HUP);
+    gateway.reload(settings("elsewhere", "new"));
     is_logged("`store.data` has changed, so").await;
     assert_eq!(put("old", 5).await, 204);
 
     // A changed guard rule needs a restart, because a write under the old rule may still be in
     // flight.
-    configure("connections = 1", "data", "new");
-    gateway.signal(Signal::HUP);
+    gateway.reload(settings("data", "new"));
     is_logged("`[[guard]]` has changed, so").await;
     assert_eq!(put("new", 7).await, 428);
 
-    configure("connections = 2\nthreads = 2", "data", "old");
-    gateway.signal(Signal::HUP);
+    gateway.reload(settings("data", "old").with("connections = 2\nthreads = 2"));
     is_logged("threads has changed: restart").await;
     until(async || put("old", 7).await == 204).await;
     // Keep an idle connection open. Under the old limit of one connection, the next request would
@@ -137,9 +105,7 @@ async fn a_store_reload_names_settings_needing_a_restart() {
     assert_eq!(put("old", 6).await, 412);
 
     // The drain request is logged although the log level is `warn`.
-    let mut drain = Command::new(env!("CARGO_BIN_EXE_gateway"));
-    drain.args(["drain", "--timeout", "0s", "--config"]);
-    drain.arg(&file).output().unwrap();
+    run_gateway(&["drain", "--timeout", "0s"], &gateway.file());
     is_logged("asked the gateway to accept no new clients").await;
 }
 
@@ -165,9 +131,8 @@ async fn other_ticket_keys_count_for_open_sessions_too() {
 #[tokio::test]
 async fn a_systemd_restart_loses_no_client_or_transaction() {
     let bed = Bed::new().await;
-    let file = bed.dir.path().join("gateway.toml");
-    let text = format!("metrics = \"unix:metrics\"\n{}", bed.config_text());
-    std::fs::write(&file, text).unwrap();
+    let settings = bed.settings().with("metrics = 'unix:metrics'");
+    let file = settings.write(&bed.dir);
     // Bind a dual-stack socket, as systemd does for `ListenStream=6543`. Fall back to IPv4, because
     // not every machine has IPv6.
     let socket = TcpListener::bind("[::]:0").or_else(|_| TcpListener::bind("127.0.0.1:0"));
@@ -207,9 +172,7 @@ async fn a_systemd_restart_loses_no_client_or_transaction() {
     assert_eq!(bed.value("orders").await, "old");
 
     // A drained gateway refuses clients, although systemd keeps the socket open.
-    let mut drain = Command::new(env!("CARGO_BIN_EXE_gateway"));
-    drain.args(["drain", "--timeout", "0s", "--config"]);
-    assert_eq!(drain.arg(&file).status().unwrap().code(), Some(1));
+    assert_eq!(run_gateway(&["drain", "--timeout", "0s"], &file).0, Some(1));
     until(async || try_connect(&url).await.is_err()).await;
     if cfg!(target_os = "linux") {
         let is_draining = |it| matches!(it, Answer::Status(it) if it.reason == "it is draining");
@@ -221,17 +184,16 @@ async fn a_systemd_restart_loses_no_client_or_transaction() {
 
 #[tokio::test]
 async fn mysql_transactions_end_before_their_gateway_does() {
-    let bed = MysqlBed::new().await;
+    let bed = Fixture::new(Database::Mysql).await;
     let mut gateway = bed.gateway_process();
     let mut idle = mysql::connect(&bed.url("app", gateway.address)).await;
     let mut busy = bed.holder(gateway.address, &[("orders/1", 5)]).await;
-    busy.query_drop("begin").await.unwrap();
-    busy.query_drop(WRITE).await.unwrap();
+    busy.run_all(&["begin", WRITE]).await;
     gateway.signal(Signal::TERM);
     // This session pings continuously, so it is never idle for long. The stopping gateway must end
     // it anyway.
     in_time(async { while idle.ping().await.is_ok() {} }).await;
-    busy.query_drop("commit").await.unwrap();
+    busy.run("commit").await;
     assert_eq!(gateway.wait(), Some(0));
     assert_eq!(bed.value("orders").await, "old");
 }
@@ -239,7 +201,7 @@ async fn mysql_transactions_end_before_their_gateway_does() {
 #[tokio::test]
 async fn redis_transactions_end_before_their_gateway_does() {
     let bed = RedisBed::new().await;
-    let mut gateway = start_gateway(&bed.config_file());
+    let mut gateway = Watched::start(bed.settings()).await;
     let mut idle = bed.app(gateway.address).await;
     let mut busy = bed.app(gateway.address).await;
     assert_eq!(busy.ask(&["MULTI"]).await, "+OK");
@@ -257,17 +219,18 @@ async fn redis_holders_are_served_after_a_rule_reload() {
     // gateway process has no lock service to get one from.
     let other = bed.gateway().await;
     bed.holder(other.address, &[("stock/1", 1)]).await;
-    let gateway = start_gateway(&bed.config_file());
-    let text = with_invoices(&bed.config_text());
-    std::fs::write(bed.dir.path().join("gateway.toml"), &text).unwrap();
-    let root = Some("redis://root:root@h");
-    gateway::backend::redis::install::install(&bed.redis_of(&text), root)
-        .await
-        .unwrap();
+    let gateway = Watched::start(bed.settings()).await;
+    let rule = "guard = [{ keys = 'invoice:*', lock = 'invoices/%' }]";
+    let settings = bed.settings().with(rule);
+    let (code, said) = run_gateway(
+        &["install", "--admin", ROOT.unwrap()],
+        &settings.write(&bed.dir),
+    );
+    assert_eq!(code, Some(0), "{said}");
     let mut app = bed.app(gateway.address).await;
     let said = app.show(&[("invoices/1", 5)]).await;
     assert!(said.starts_with("-FENCED FN004 "), "{said}");
-    gateway.signal(Signal::HUP);
+    gateway.reload(settings);
     while app.receive().await {}
     let mut app = bed.holder(gateway.address, &[("invoices/1", 5)]).await;
     assert_eq!(app.ask(&["SET", "invoice:1", "x"]).await, "+OK");

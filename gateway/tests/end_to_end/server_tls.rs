@@ -8,24 +8,22 @@ mod defaults;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use gateway::config::TlsFiles;
-use lockd_testbed::Server;
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use crate::common::http::{HttpBed, Raw, request};
-use crate::common::mysql::{self, MysqlBed};
+use crate::common::http::{Raw, request};
+use crate::common::mysql::is_mysql;
+use crate::common::presenting::present_in_query;
 use crate::common::redis::RedisBed;
 use crate::common::{
-    Bed, GatewayProcess, certificate, connect, in_time, refused, run_gateway, start_gateway,
-    start_server_with, start_with, ticket, until,
+    Database, Fixture, GatewayConfig, Watched, certificate, in_time, run_gateway, start_tls_server,
+    store_settings, ticket, until,
 };
-use crate::monitoring::{get, metric};
 
 const VERIFIED: &str =
     "tls = 'verify-full'\nca = 'ca.pem'\ncertificate = 'own.pem'\nkey = 'own.key'";
@@ -48,52 +46,44 @@ impl Generations {
         }
     }
 
-    fn for_server(&self) -> Vec<(&'static str, Vec<u8>)> {
-        let files = [
-            ("cert.pem", &self.old.certificate),
-            ("key.pem", &self.old.key),
-        ];
-        files.map(|(name, it)| (name, fs::read(it).unwrap())).into()
-    }
-
-    fn renew(&self, server: &Server) {
-        for (name, file) in [
-            ("cert.pem", &self.new.certificate),
-            ("key.pem", &self.new.key),
-        ] {
-            let mut places = ["", "data"]
-                .iter()
-                .map(|it| server.directory().join(it).join(name));
-            let place = places.find(|it| it.exists()).unwrap();
-            fs::write(place, fs::read(file).unwrap()).unwrap();
-        }
+    /// Starts a fenced SQL server with the old generation. See [`start_tls_server`].
+    async fn fixture(&self, kind: Database, settings: &[&str], access: &[&str]) -> Fixture {
+        Fixture::on(kind, start_tls_server(kind, &self.old, settings, access)).await
     }
 
     /// Starts a gateway with the old generation.
-    async fn start(&self, dir: &Path, config: &str) -> GatewayProcess {
-        fs::copy(&self.old.certificate, dir.join("ca.pem")).unwrap();
-        give_identity(dir, &self.old);
-        let file = dir.join("gateway.toml");
-        fs::write(&file, format!("metrics = 'unix:metrics'\n{config}")).unwrap();
-        let gateway = start_gateway(&file);
-        until_readiness(dir, &["200 OK"]).await;
+    async fn start(&self, settings: GatewayConfig) -> Watched {
+        let dir = tempfile::tempdir().unwrap();
+        fs::copy(&self.old.certificate, dir.path().join("ca.pem")).unwrap();
+        give_identity(dir.path(), &self.old);
+        let gateway = Watched::start_in(dir, settings).await;
+        until_readiness(&gateway, &["200 OK"]).await;
         // The certificate lasts two days.
         let expiry = "upstream_certificate_expiry_timestamp_seconds{";
-        until(async || get(dir, "/metrics").await.contains(expiry)).await;
-        let (_, said) = run_gateway(&["check"], &file);
+        until(async || gateway.page("/metrics").await.contains(expiry)).await;
+        let (_, said) = run_gateway(&["check"], &gateway.file());
         assert!(said.contains("\"CN=localhost\" of the server at"), "{said}");
         gateway
     }
 
     /// Gives the gateway the new generation step by step, after the server has changed to it.
-    async fn follow(&self, dir: &Path, gateway: &GatewayProcess) {
+    async fn follow(&self, gateway: &Watched) {
         // The signal only brings the periodic check forward.
         gateway.signal(Signal::HUP);
-        until_readiness(dir, &["503", "invalid peer certificate"]).await;
-        fs::copy(&self.new.certificate, dir.join("ca.pem")).unwrap();
-        until_readiness(dir, &["503", "received fatal alert"]).await;
-        give_identity(dir, &self.new);
-        until_readiness(dir, &["200 OK"]).await;
+        until_readiness(gateway, &["503", "invalid peer certificate"]).await;
+        fs::copy(&self.new.certificate, gateway.dir.path().join("ca.pem")).unwrap();
+        until_readiness(gateway, &["503", "received fatal alert"]).await;
+        give_identity(gateway.dir.path(), &self.new);
+        until_readiness(gateway, &["200 OK"]).await;
+    }
+}
+
+/// Returns the statement that makes an SQL server read its certificate again.
+pub(crate) fn reload_tls(kind: Database) -> &'static str {
+    match kind {
+        Database::Postgres => "select pg_reload_conf()",
+        _ if is_mysql() => "alter instance reload tls",
+        _ => "flush ssl",
     }
 }
 
@@ -102,71 +92,54 @@ fn give_identity(dir: &Path, files: &TlsFiles) {
     fs::copy(&files.key, dir.join("own.key")).unwrap();
 }
 
-async fn until_readiness(dir: &Path, parts: &[&str]) {
+async fn until_readiness(gateway: &Watched, parts: &[&str]) {
     let mut page = String::new();
     let waiting = tokio::time::timeout(crate::common::PATIENCE, async {
         while !parts.iter().all(|part| page.contains(part)) {
             tokio::time::sleep(Duration::from_millis(200)).await;
-            page = get(dir, "/readyz").await;
+            page = gateway.page("/readyz").await;
         }
     });
     let waited = waiting.await;
     assert!(waited.is_ok(), "no {parts:?} in {page}");
 }
 
+/// Takes an SQL server that checks client certificates, and its gateway, to the new generation.
+async fn follow_sql_server(kind: Database) -> (Fixture, Watched) {
+    let generations = Generations::new();
+    let authority = kind.choose("ssl_ca_file = 'server.crt'", "--ssl-ca={dir}/server.crt");
+    let fixture = generations.fixture(kind, &[authority], &[]).await;
+    let gateway = generations
+        .start(fixture.settings().with_server(VERIFIED))
+        .await;
+    let home = fixture.server.directory().join(kind.choose("data", ""));
+    let TlsFiles { certificate, key } = &generations.new;
+    for (name, file) in [("server.crt", certificate), ("server.key", key)] {
+        fs::write(home.join(name), fs::read(file).unwrap()).unwrap();
+    }
+    fixture.sql(reload_tls(kind)).await;
+    generations.follow(&gateway).await;
+    (fixture, gateway)
+}
+
 #[tokio::test]
 async fn postgres_is_followed_to_a_new_authority_and_may_be_full() {
-    let generations = Generations::new();
-    let server = start_server_with(|options| {
-        let files =
-            "ssl_cert_file = 'cert.pem'\nssl_key_file = 'key.pem'\nssl_ca_file = 'cert.pem'";
-        options.settings.extend(["ssl = on".into(), files.into()]);
-        options.files = generations.for_server();
-    });
-    let bed = Bed::on(Arc::new(server)).await;
-    let section = format!("[postgres]\n{VERIFIED}");
-    let (dir, config) = (bed.dir.path(), bed.config_text());
-    let config = config.replacen("[postgres]", &section, 1);
-    let gateway = generations.start(dir, &config).await;
-    generations.renew(&bed.server);
-    let admin = bed.admin().await;
-    admin
-        .batch_execute("select pg_reload_conf()")
-        .await
-        .unwrap();
-    generations.follow(dir, &gateway).await;
+    let (fixture, gateway) = follow_sql_server(Database::Postgres).await;
     // A broken file changes nothing.
-    fs::write(dir.join("ca.pem"), "").unwrap();
-    let full = "alter role fence_gateway connection limit 0";
-    admin.batch_execute(full).await.unwrap();
+    fs::write(gateway.dir.path().join("ca.pem"), "").unwrap();
+    fixture
+        .sql("alter role fence_gateway connection limit 0")
+        .await;
     gateway.signal(Signal::HUP);
-    let unchecked = "lockd_gateway_fence_unchecked";
-    until(async || metric(&get(dir, "/metrics").await, unchecked, "") > 0.0).await;
-    assert!(get(dir, "/readyz").await.contains("200 OK"));
-    bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    until(async || gateway.metric("fence_unchecked").await > 0.0).await;
+    assert!(gateway.is_ready().await);
+    fixture.holder(gateway.address, &[("orders/1", 5)]).await;
 }
 
 #[tokio::test]
 async fn mysql_is_followed_to_a_new_authority() {
-    let generations = Generations::new();
-    let flags = [
-        "--ssl-cert={dir}/cert.pem",
-        "--ssl-key={dir}/key.pem",
-        "--ssl-ca={dir}/cert.pem",
-    ];
-    let server = mysql::start_server_with(&flags, &generations.for_server());
-    let bed = MysqlBed::on(Arc::new(server)).await;
-    let section = format!("[mysql]\n{VERIFIED}");
-    let config = bed.config_text().replacen("[mysql]", &section, 1);
-    let gateway = generations.start(bed.dir.path(), &config).await;
-    generations.renew(&bed.server);
-    let reload = match mysql::is_mysql() {
-        true => "alter instance reload tls",
-        false => "flush ssl",
-    };
-    mysql::run(&mut bed.admin().await, reload).await.unwrap();
-    generations.follow(bed.dir.path(), &gateway).await;
-    bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let (fixture, gateway) = follow_sql_server(Database::Mysql).await;
+    fixture.holder(gateway.address, &[("orders/1", 5)]).await;
 }
 
 #[tokio::test]
@@ -191,15 +164,15 @@ async fn redis_is_followed_to_a_new_authority() {
     let old = settings("--", &generations.old);
     let flags = ["--tls-port", &port].into_iter();
     let bed = RedisBed::with(&Vec::from_iter(flags.chain(old.iter().map(String::as_str)))).await;
-    let plain = format!("port = {}", bed.server.port());
-    let config = bed.config_text();
-    let config = config.replacen(&plain, &format!("port = {port}\n{VERIFIED}"), 1);
-    let gateway = generations.start(bed.dir.path(), &config).await;
+    let config = bed
+        .settings()
+        .with_server(&format!("port = {port}\n{VERIFIED}"));
+    let gateway = generations.start(config).await;
     let new = settings("", &generations.new);
     let words = ["CONFIG", "SET"].into_iter();
     let words = Vec::from_iter(words.chain(new.iter().map(String::as_str)));
     assert_eq!(bed.root().await.ask(&words).await, "+OK");
-    generations.follow(bed.dir.path(), &gateway).await;
+    generations.follow(&gateway).await;
     let mut app = bed.app(gateway.address).await;
     assert_eq!(app.ask(&["SET", "free:1", "x"]).await, "+OK");
 }
@@ -210,7 +183,11 @@ async fn an_http_server_is_followed_to_a_new_authority() {
     let accepting = |files| gateway::net::tls::acceptor(files, &[]).unwrap();
     let (current, watched) = tokio::sync::watch::channel(accepting(&generations.old));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let bed = HttpBed::before(listener.local_addr().unwrap()).with("settle = '1s'\nca = 'ca.pem'");
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    let settings = store_settings().without("store").set("http.url", url).with(
+        "http = { lock = 'gateways/test', settle = '1s', ca = 'ca.pem' }
+         guard = [{ path = '/orders/{id}', lock = 'orders/{id}' }]",
+    );
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(&watched.borrow()));
@@ -222,13 +199,16 @@ async fn an_http_server_is_followed_to_a_new_authority() {
             });
         }
     });
-    let config = bed.config_text().replace("http://", "https://");
-    let gateway = generations.start(bed.dir.path(), &config).await;
+    let gateway = generations.start(settings).await;
     current.send_replace(accepting(&generations.new));
     assert_eq!(status(gateway.address).await, 502);
-    until_readiness(bed.dir.path(), &["503", "invalid peer"]).await;
-    fs::copy(&generations.new.certificate, bed.dir.path().join("ca.pem")).unwrap();
-    until_readiness(bed.dir.path(), &["200 OK"]).await;
+    until_readiness(&gateway, &["503", "invalid peer"]).await;
+    fs::copy(
+        &generations.new.certificate,
+        gateway.dir.path().join("ca.pem"),
+    )
+    .unwrap();
+    until_readiness(&gateway, &["200 OK"]).await;
     assert_eq!(status(gateway.address).await, 204);
 }
 
@@ -239,55 +219,40 @@ async fn status(gateway: SocketAddr) -> u16 {
 }
 
 /// Starts a gateway without TLS and without guard rules, which serves although its own login fails.
-/// Checks that its log advises setting `tls` in `section`, and that this lets the gateway log in.
-fn start_without_tls(dir: &Path, config: &str, section: &str) -> GatewayProcess {
-    let (server, _) = config.split_once("[[guard]]").unwrap();
-    let cell = "[cell]\nclient_config = 'client.toml'";
-    let (file, log) = (dir.join("gateway.toml"), dir.join("log"));
-    fs::write(&file, format!("{server}tls = 'require'\n{cell}")).unwrap();
-    let (code, said) = run_gateway(&["check"], &file);
+/// Checks that its log advises setting `tls`, and that this lets the gateway log in.
+async fn start_without_tls(fixture: &Fixture) -> Watched {
+    let plain = fixture.settings().without("guard");
+    let encrypted = plain.clone().with_server("tls = 'require'");
+    let (code, said) = run_gateway(&["check"], &encrypted.write(&fixture.dir));
     assert_eq!(code, Some(0), "{said}");
-    fs::write(&file, format!("{server}{cell}")).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
-    command.args(["serve", "--config"]).arg(&file);
-    command.stderr(fs::File::create(&log).unwrap());
-    let gateway = start_with(command);
-    assert_advises_tls(&fs::read_to_string(log).unwrap(), section);
+    let gateway = Watched::start(plain).await;
+    assert_advises_tls(&gateway.log(), fixture.kind);
     gateway
 }
 
 /// Checks that a message names the TLS setting before any advice to install the fence.
-fn assert_advises_tls(text: &str, section: &str) {
-    let advice = format!("set {section}.tls = ");
+fn assert_advises_tls(text: &str, kind: Database) {
+    let advice = format!("set {}.tls = ", kind.scheme());
     let (before, _) = text.split_once(&advice).expect(text);
     assert!(!before.contains("gateway install"), "{text}");
 }
 
 #[tokio::test]
 async fn a_gateway_without_tls_names_the_setting_if_postgres_demands_tls() {
-    let generations = Generations::new();
-    let server = start_server_with(|options| {
-        let tls = "ssl = on\nssl_cert_file = 'cert.pem'\nssl_key_file = 'key.pem'";
-        options.settings.push(tls.into());
-        options.files = generations.for_server();
-        options.access = vec!["hostnossl all fence_gateway all reject".into()];
-    });
-    let bed = Bed::on(Arc::new(server)).await;
-    let gateway = start_without_tls(bed.dir.path(), &bed.config_text(), "postgres");
-    let app = connect(&bed.url("app", gateway.address)).await;
-    let ticket = ticket("orders/1", 5);
-    let present = format!("select set_config('fence.ticket', '{ticket}', true)");
-    let (code, text) = refused(app.batch_execute(&present).await);
-    assert_eq!(code, "FN004");
-    assert_advises_tls(&text, "postgres");
+    let (kind, demand) = (Database::Postgres, "hostnossl all fence_gateway all reject");
+    let fixture = Generations::new().fixture(kind, &[], &[demand]).await;
+    let gateway = start_without_tls(&fixture).await;
+    let present = present_in_query(kind, &ticket("orders/1", 5));
+    let refusal = fixture.app(gateway.address).await.refusal(&present).await;
+    assert_eq!(refusal.code, "FN004");
+    assert_advises_tls(&refusal.message, kind);
 }
 
 #[tokio::test]
 async fn a_gateway_without_tls_names_the_setting_if_mysql_demands_tls() {
-    let flags = ["--ssl-cert={dir}/cert.pem", "--ssl-key={dir}/key.pem"];
-    let server = mysql::start_server_with(&flags, &Generations::new().for_server());
-    let bed = MysqlBed::on(Arc::new(server)).await;
-    let demand = "set global require_secure_transport = on";
-    mysql::run(&mut bed.admin().await, demand).await.unwrap();
-    start_without_tls(bed.dir.path(), &bed.config_text(), "mysql");
+    let fixture = Generations::new().fixture(Database::Mysql, &[], &[]).await;
+    fixture
+        .sql("set global require_secure_transport = on")
+        .await;
+    start_without_tls(&fixture).await;
 }

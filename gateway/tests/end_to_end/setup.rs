@@ -10,11 +10,12 @@ mod site;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use self::site::{ADMIN_PASSWORD, Kind, Machine, Site};
+use self::site::{ADMIN_PASSWORD, Machine, Site};
+use crate::common::{Database, GatewayConfig};
 
 #[test]
 fn machines_share_a_fence_in_postgres() {
-    let site = Site::new(Kind::Postgres);
+    let site = Site::new(Database::Postgres);
     let first = site.machine(1);
     wrong_flags_and_dry_runs_change_nothing(&site, &first);
     let said = first.setup(1, &[]);
@@ -37,7 +38,7 @@ fn machines_share_a_fence_in_postgres() {
 
 #[test]
 fn machines_share_a_fence_in_mysql() {
-    let site = Site::new(Kind::Mysql);
+    let site = Site::new(Database::Mysql);
     let first = site.machine(1);
     wrong_flags_and_dry_runs_change_nothing(&site, &first);
     let said = first.setup(1, &[]);
@@ -64,7 +65,7 @@ fn wrong_flags_and_dry_runs_change_nothing(site: &Site, machine: &Machine) {
     let before = (site.roles(), machine.files());
     let said = machine.setup(0, &["--dry-run"]);
     assert_says(&said, "would write");
-    assert_eq!(said.contains("Doctrine"), site.kind == Kind::Postgres);
+    assert_eq!(said.contains("Doctrine"), site.kind == Database::Postgres);
     // Only the exact name `localhost` counts as local, so this server is taken for a remote one.
     let remote = site.admin_url().replace("127.0.0.1", "LOCALHOST");
     assert_says(&machine.setup_at(3, &remote, &[]), "--ca FILE");
@@ -93,7 +94,7 @@ fn wrong_flags_and_dry_runs_change_nothing(site: &Site, machine: &Machine) {
         let arguments = ["setup", "--admin", &remote, "--listen", address];
         assert_says(&machine.run(2, &arguments), remedy);
     }
-    if site.kind == Kind::Postgres {
+    if site.kind == Database::Postgres {
         let url = site.admin_url();
         let unprepared = ["setup", "--admin", &url, "--listen=0", "--metrics=0"];
         for flags in [&["--dry-run"][..], &[]] {
@@ -188,13 +189,14 @@ fn other_fences_are_left_alone(site: &Site, first: &Machine) {
         assert_refused(reason);
     }
     let table = site.kind.choose("public.orders", "orders");
-    let guarded = format!("{plain}[[guard]]\ntable = '{table}'\nlock = 'nightly'\n");
+    let settings = GatewayConfig::parse(&plain);
+    let guarded = settings.clone().with_guard(table, "nightly");
     let mut changes = vec![(guarded, "guard rules")];
-    if site.kind == Kind::Postgres {
-        changes.insert(0, (format!("policy = 'observe'\n{plain}"), "only observes"));
+    if site.kind == Database::Postgres {
+        changes.insert(0, (settings.with("policy = 'observe'"), "only observes"));
     }
     for (config, reason) in changes {
-        fs::write(first.file("gateway.toml"), config).unwrap();
+        config.write(first.file(""));
         first.setup(2, &[]);
         first.administer("install");
         assert_refused(reason);

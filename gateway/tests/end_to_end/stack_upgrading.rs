@@ -24,7 +24,7 @@ use tokio::runtime::Builder;
 use tokio_postgres::Client;
 
 use crate::common::released::Program;
-use crate::common::{PATIENCE, connect, start_server, try_connect, until};
+use crate::common::{GatewayConfig, PATIENCE, connect, start_server, try_connect, until};
 
 /// The number of handovers of each lock after each step of the upgrade.
 const HANDOVERS: u64 = 3;
@@ -59,13 +59,12 @@ fn rolling_upgrade_has_no_stale_write_no_lost_write_and_no_repeated_token() {
     let mut cell = start_cell(&old_lockd, dir.path());
     block_on(until(async || cell.is_whole().await));
 
-    let (config, listen) = (dir.path().join("gateway.toml"), free_address().unwrap());
-    let text = format!(
-        "listen = \"{listen}\"\n[postgres]\nurl = \"{}\"\n[cell]\nclient_config = {:?}\n",
-        server.url("fence_gateway", "postgres"),
-        cell.gateway_config(),
-    );
-    fs::write(&config, text).unwrap();
+    let listen = free_address().unwrap().to_string();
+    let settings = GatewayConfig::new(&server.url("fence_gateway", "postgres"));
+    let settings = settings.set("listen", listen.as_str());
+    let config = settings
+        .with_cell(cell.gateway_config().as_ref())
+        .write(&dir);
     Program::released().install(&config, &admin_url);
     let mut gateway = Program::released().serve(&config);
 

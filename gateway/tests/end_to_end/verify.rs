@@ -14,7 +14,9 @@ use tempfile::TempDir;
 
 use crate::common::mysql::is_mysql;
 use crate::common::production::{programs, search_path};
-use crate::common::{GatewayProcess, PATIENCE, run_gateway, start_gateway};
+use crate::common::{
+    Database, GatewayConfig, GatewayProcess, PATIENCE, run_gateway, start_gateway,
+};
 
 const PASSED: &str = "verified: a login with this URL is fenced";
 
@@ -24,7 +26,7 @@ fn only_a_working_fence_passes_in_postgresql() {
         access: vec!["host all app all scram-sha-256".into()],
         ..postgres::Options::default()
     });
-    let bed = Bed::new("postgres", server.unwrap());
+    let bed = Bed::new(Database::Postgres, server.unwrap());
     bed.sql("create database shop");
     bed.sql("create role app login password 's3cret'");
     let gateway = bed.check_common_set_ups();
@@ -51,7 +53,7 @@ fn only_a_working_fence_passes_in_postgresql() {
     bed.expect_with(single, &url, 2, "`--lock nightly`");
     bed.expect_with(&format!("{single} --lock nightly"), &url, 0, PASSED);
 
-    let pooled = start_gateway(&bed.config("", "mode = 'transaction'"));
+    let pooled = start_gateway(&bed.config("mode = 'transaction'"));
     bed.expect(&bed.url(pooled.address), 0, "refused (FN001)");
 
     // Each of these gateways fences, but neither one stops the other's holder.
@@ -62,13 +64,13 @@ fn only_a_working_fence_passes_in_postgresql() {
     };
     bed.sql("create database shop");
     bed.sql("create role app login");
-    bed.install(&bed.config("", ""));
-    let second = start_gateway(&bed.config("", ""));
+    bed.install(&bed.config(""));
+    let second = start_gateway(&bed.config(""));
     let both = bed.url(format!("{},{}", gateway.address, second.address));
     bed.expect(&both, 1, "must lead to the same database");
     assert_ne!(bed.server_behind(&gateway), bed.server_behind(&second));
 
-    let observing = bed.config("policy = 'observe'", "");
+    let observing = bed.write(&bed.settings().with("policy = 'observe'"));
     bed.install(&observing);
     let observer = start_gateway(&observing);
     bed.expect(&bed.url(observer.address), 0, "ended");
@@ -76,7 +78,7 @@ fn only_a_working_fence_passes_in_postgresql() {
 
 #[test]
 fn only_a_working_fence_passes_in_mariadb_and_in_mysql() {
-    let bed = Bed::new("mysql", mariadb::start(&[], &[]).unwrap());
+    let bed = Bed::new(Database::Mysql, mariadb::start(&[], &[]).unwrap());
     bed.sql(
         "create database shop; create user app@localhost identified by 's3cret';
          grant select on shop.* to app@localhost",
@@ -87,7 +89,7 @@ fn only_a_working_fence_passes_in_mariadb_and_in_mysql() {
     bed.expect(&dsn, 0, PASSED);
 
     if is_mysql() {
-        let encrypting = start_gateway(&bed.config("", "tls = 'require'"));
+        let encrypting = start_gateway(&bed.config("tls = 'require'"));
         let without_tls = "?ssl-mode=DISABLED";
         for (at, query, code, advice) in [
             (&encrypting, without_tls, 2, "Write ssl-mode=REQUIRED"),
@@ -104,7 +106,7 @@ fn only_a_working_fence_passes_in_mariadb_and_in_mysql() {
 
         // Before `install`, the server sometimes answers the gateway as it does for this account.
         bed.sql("create user odd identified with sha256_password by 'pw'");
-        let early = start_gateway(&bed.config("", "user = 'odd'"));
+        let early = start_gateway(&bed.config("user = 'odd'"));
         bed.expect(&bed.url(early.address), 1, "if the fence is missing");
     }
 
@@ -116,14 +118,14 @@ fn only_a_working_fence_passes_in_mariadb_and_in_mysql() {
 
 /// A server, and the cells `own` and `other`.
 struct Bed {
-    scheme: &'static str,
+    kind: Database,
     server: Server,
     _cells: [Process; 2],
     directory: TempDir,
 }
 
 impl Bed {
-    fn new(scheme: &'static str, server: Server) -> Bed {
+    fn new(kind: Database, server: Server) -> Bed {
         let directory = TempDir::new().unwrap();
         let cells = ["own", "other"].map(|name| {
             let (home, lockd) = (directory.path().join(name), programs().join("lockd"));
@@ -134,7 +136,7 @@ impl Bed {
             cell
         });
         Bed {
-            scheme,
+            kind,
             server,
             _cells: cells,
             directory,
@@ -143,7 +145,7 @@ impl Bed {
 
     /// Checks the set-ups that exist for all servers, and returns a working gateway.
     fn check_common_set_ups(&self) -> GatewayProcess {
-        let config = self.config("", "");
+        let config = self.config("");
         let early = start_gateway(&config);
         self.expect(&self.url(early.address), 1, "if the fence is missing");
         drop(early);
@@ -164,7 +166,7 @@ impl Bed {
         self.expect(&url.replace("s3cret", "s3cret2"), 3, "cannot log in");
         let other = "--config other/client/client.toml";
         self.expect_with(other, &url, 1, "belongs to another cell");
-        let eager = start_gateway(&self.config("", "eager = true"));
+        let eager = start_gateway(&self.config("eager = true"));
         assert!(said.contains(&self.server_behind(&eager)), "{said}");
         gateway
     }
@@ -196,27 +198,31 @@ impl Bed {
     }
 
     fn url(&self, hosts: impl Display) -> String {
-        format!("{}://app:s3cret@{hosts}/shop", self.scheme)
+        format!("{}://app:s3cret@{hosts}/shop", self.kind.scheme())
     }
 
-    /// Writes a gateway's configuration, with further lines at its top and for its server.
-    fn config(&self, top: &str, settings: &str) -> PathBuf {
-        let (section, url) = (self.scheme, self.server.url("fence_gateway:pw", "shop"));
-        let text = format!(
-            "listen = '127.0.0.1:0'\n{top}\n[{section}]\nurl = '{url}'\n{settings}\n\
-             [cell]\nclient_config = 'own/gateway/client.toml'"
-        );
+    fn settings(&self) -> GatewayConfig {
+        let settings = GatewayConfig::new(&self.server.url("fence_gateway:pw", "shop"));
+        settings.with_cell("own/gateway/client.toml".as_ref())
+    }
+
+    /// Writes a gateway's configuration, with further lines for its server.
+    fn config(&self, lines: &str) -> PathBuf {
+        self.write(&self.settings().with_server(lines))
+    }
+
+    /// Writes a new file for each gateway.
+    fn write(&self, settings: &GatewayConfig) -> PathBuf {
         let name = format!("{}.toml", rand::random::<u32>());
         let file = self.directory.path().join(name);
-        fs::write(&file, text).unwrap();
+        fs::write(&file, settings.to_string()).unwrap();
         file
     }
 
     fn install(&self, config: &Path) {
-        let admin = match self.scheme {
-            "postgres" => self.server.url("postgres", "shop"),
-            _ => self.server.url("root:", "shop"),
-        };
+        let admin = self
+            .server
+            .url(self.kind.choose("postgres", "root:"), "shop");
         let (code, said) = run_gateway(
             &["install", "--backups-prepared", "--admin", &admin],
             config,
@@ -225,7 +231,7 @@ impl Bed {
     }
 
     fn sql(&self, sql: &str) {
-        let client = sql_client(self.scheme, &self.server);
+        let client = sql_client(self.kind, &self.server);
         self.shell(&format!("{client} \"{sql}\""));
     }
 
@@ -236,10 +242,10 @@ impl Bed {
 }
 
 /// Returns a command that runs its next argument as the superuser.
-fn sql_client(scheme: &str, server: &Server) -> String {
+fn sql_client(kind: Database, server: &Server) -> String {
     let home = server.directory().display();
-    match scheme {
-        "postgres" => format!("psql {} -c", server.url("postgres", "postgres")),
+    match kind {
+        Database::Postgres => format!("psql {} -c", server.url("postgres", "postgres")),
         _ => format!("mariadb --no-defaults --skip-ssl -u root -S {home}/socket -e"),
     }
 }

@@ -3,12 +3,10 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
 use self::Outcome::{Fails, Works};
 use super::{GATEWAY, output, uninstall, write};
-use crate::common::mysql::{MysqlBed, run_all};
-use crate::common::{Bed, certificate, start_server_with};
+use crate::common::{Database, Fixture, certificate, start_server_with, start_tls_server};
 
 enum Outcome {
     Works,
@@ -108,70 +106,60 @@ async fn postgres_lines_without_tls_keep_their_meaning() {
     let server = start_server_with(|options| {
         options.access = vec!["host all boss 127.0.0.1/32 scram-sha-256".into()];
     });
-    let bed = Bed::on(Arc::new(server)).await;
+    let bed = Fixture::on(Database::Postgres, server).await;
     let boss = "create role boss login superuser password 's3c/r?t'";
-    bed.admin().await.batch_execute(boss).await.unwrap();
+    bed.sql(boss).await;
     write(&home.join("right"), "*:*:*:boss:s3c/r?t", 0o600);
     write(&home.join(".pgpass"), "*:*:*:boss:s3c", 0o600);
-    let (config, url) = (bed.config_text(), bed.server.url("USER", &bed.database));
-    check(home, &config, &url, POSTGRES_WITHOUT_TLS);
-    let read_only = url.replace("USER", "postgres") + "?target_session_attrs=read-only";
+    check(home, &bed, &bed.server.address(), POSTGRES_WITHOUT_TLS);
+    let read_only = bed.admin_url() + "?target_session_attrs=read-only";
     let error = super::run(home, &[], &uninstall(&read_only)).unwrap_err();
     assert!(error.contains("target_session_attrs only as"), "{error}");
 
     let socket = bed.server.directory().to_str().unwrap().replace('/', "%2F");
-    let [config, url] = [config, url].map(|it| it.replace("@127.0.0.1", &format!("@{socket}")));
-    check(home, &config, &url, POSTGRES_ON_A_SOCKET);
+    let socket = format!("{socket}:{}", bed.server.port());
+    check(home, &bed, &socket, POSTGRES_ON_A_SOCKET);
 }
 
 #[tokio::test]
 async fn postgres_lines_with_tls_keep_their_meaning() {
     let dir = tempfile::tempdir().unwrap();
-    let files = certificate(dir.path());
-    let server = start_server_with(|options| {
-        let tls = "ssl = on\nssl_cert_file = 'cert.pem'\nssl_key_file = 'key.pem'";
-        options.settings.push(tls.into());
-        for (name, file) in [("cert.pem", &files.certificate), ("key.pem", &files.key)] {
-            options.files.push((name, fs::read(file).unwrap()));
-        }
-    });
-    let bed = Bed::on(Arc::new(server)).await;
+    let server = start_tls_server(Database::Postgres, &certificate(dir.path()), &[], &[]);
+    let bed = Fixture::on(Database::Postgres, server).await;
     write(&dir.path().join("right"), "not a certificate", 0o600);
-    let url = bed.server.url("USER", &bed.database);
-    check(dir.path(), &bed.config_text(), &url, POSTGRES_WITH_TLS);
+    check(dir.path(), &bed, &bed.server.address(), POSTGRES_WITH_TLS);
 }
 
 #[tokio::test]
 async fn mysql_lines_keep_their_meaning() {
-    let bed = MysqlBed::alone().await;
+    let bed = Fixture::alone(Database::Mysql).await;
     let accounts = [
         "create user boss@'%' identified by 's3c/r?t', clerk@'%' identified by 's3c'",
         "grant all on *.* to boss@'%' with grant option",
     ];
-    run_all(&mut bed.admin().await, &accounts).await;
+    bed.admin().await.run_all(&accounts).await;
     let home = bed.dir.path();
     fs::create_dir(home.join("other")).unwrap();
     let options = "[client]\nuser=boss\npassword=s3c/r?t";
     write(&home.join("other/my.cnf"), options, 0o600);
-    let url = bed.server.url("USER", &bed.database);
-    check(home, &bed.config_text(), &url, MYSQL);
+    check(home, &bed, &bed.server.address(), MYSQL);
 
     // With several hosts, the search for the primary logs in too.
-    let host = format!("@{}", bed.server.address());
-    let twice = format!("{host},localhost:{}", bed.server.port());
-    let config = bed.config_text().replace(&host, &twice);
-    check(home, &config, &url, MYSQL);
+    let twice = format!("{},localhost:{}", bed.server.address(), bed.server.port());
+    check(home, &bed, &twice, MYSQL);
 }
 
-/// Runs each line with `--admin` and with `gateway dev`. `url` has `USER` for the credentials.
-fn check(home: &Path, config: &str, url: &str, lines: &[Line]) {
-    write(&home.join("gateway.toml"), config, 0o600);
-    let flag = format!("--{}", url.split_once("://").unwrap().0);
+/// Runs each line with `--admin` and with `gateway dev`. The gateway's file has all of `hosts`, and
+/// the line's URL the first.
+fn check(home: &Path, fixture: &Fixture, hosts: &str, lines: &[Line]) {
+    fixture.settings_at(hosts).write(home);
+    let host = hosts.split(',').next().unwrap();
+    let flag = format!("--{}", fixture.kind.scheme());
     let mut wrong = Vec::new();
     for Line(environment, credentials, query, expected) in lines {
         let variables = environment.split(' ').filter_map(|it| it.split_once('='));
         let variables = Vec::from_iter(variables);
-        let url = url.replace("USER", credentials).replace("//@", "//") + query;
+        let url = fixture.url(credentials, host).replace("//@", "//") + query;
         let dev = [GATEWAY, "dev", "--uninstall", &flag, &url];
         for words in [uninstall(&url), dev] {
             let output = output(home, &variables, &words);

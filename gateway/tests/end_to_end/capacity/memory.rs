@@ -1,18 +1,15 @@
 //! The budget for large messages. Each test has a gateway process, because the budget belongs to
 //! the process.
 
-use std::path::Path;
-
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::common::raw::{Raw, msg, query};
 use crate::common::redis::{RedisBed, assert_code, command};
 use crate::common::{
-    Bed, GatewayProcess, SHORT_TIMEOUT, http, in_time, present, start_gateway, ticket, until,
-    write_client_config,
+    Bed, GatewayConfig, LiveCell, SHORT_TIMEOUT, Watched, http, in_time, present, store_settings,
+    ticket, until,
 };
-use crate::slow_checks::Grant;
 
 const MIB: usize = 1 << 20;
 
@@ -20,10 +17,9 @@ const MIB: usize = 1 << 20;
 const BUDGET_MIB: usize = 96;
 
 /// Starts a gateway that waits for memory only briefly.
-fn start(dir: &Path, text: &str) -> GatewayProcess {
-    let (file, seconds) = (dir.join("gateway.toml"), SHORT_TIMEOUT.as_secs());
-    std::fs::write(&file, format!("admission_timeout = '{seconds}s'\n{text}")).unwrap();
-    start_gateway(&file)
+async fn start(settings: GatewayConfig) -> Watched {
+    let timeout = format!("{}s", SHORT_TIMEOUT.as_secs());
+    Watched::start(settings.set("admission_timeout", timeout)).await
 }
 
 /// Builds a Query of the largest size that is read whole. Its text is empty, and so cheap to scan.
@@ -33,7 +29,7 @@ fn largest_query() -> Vec<u8> {
 
 /// Sends these bytes on as many sessions as [`largest_query`] has room for, with the one that may
 /// exceed the budget. The sockets' buffers cannot take them, so each session then has its memory.
-async fn occupy(bed: &Bed, gateway: &GatewayProcess, bytes: &[u8]) -> Vec<Raw> {
+async fn occupy(bed: &Bed, gateway: &Watched, bytes: &[u8]) -> Vec<Raw> {
     let mut sessions = Vec::new();
     for _ in 0..=BUDGET_MIB / 16 {
         let mut session = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
@@ -50,7 +46,7 @@ fn long(sql: &str) -> String {
 #[tokio::test]
 async fn a_postgres_statement_without_room_is_refused_and_not_run() {
     let bed = Bed::new().await;
-    let (gateway, admin) = (start(bed.dir.path(), &bed.config_text()), bed.admin().await);
+    let (gateway, admin) = (start(bed.settings()).await, bed.admin().await);
     let lock = "select pg_advisory_lock(1)";
     admin.batch_execute(lock).await.unwrap();
     let blocked = occupy(&bed, &gateway, &[query(lock), largest_query()].concat()).await;
@@ -88,7 +84,7 @@ async fn a_postgres_statement_without_room_is_refused_and_not_run() {
 #[tokio::test]
 async fn a_stalled_postgres_sender_makes_room_for_a_waiting_one() {
     let bed = Bed::new().await;
-    let gateway = start(bed.dir.path(), &bed.config_text());
+    let gateway = start(bed.settings()).await;
     let mut stalled = occupy(&bed, &gateway, &largest_query()[..16 * MIB - 1]).await;
     let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     assert_eq!(holder.attempt(&long("select 1")).await, "ok");
@@ -105,7 +101,7 @@ async fn a_stalled_postgres_sender_makes_room_for_a_waiting_one() {
 #[tokio::test]
 async fn parallel_redis_commands_of_unannounced_length_all_run_in_bounded_memory() {
     let bed = RedisBed::in_data(&[]).await;
-    let gateway = start_gateway(&bed.config_file());
+    let gateway = Watched::start(bed.settings()).await;
     let peak_mib = || {
         let file = format!("/proc/{}/status", gateway.pid().as_raw_nonzero());
         let status = std::fs::read_to_string(file).unwrap();
@@ -137,7 +133,7 @@ async fn parallel_redis_commands_of_unannounced_length_all_run_in_bounded_memory
 #[tokio::test]
 async fn a_stalled_redis_sender_makes_room_for_a_waiting_one() {
     let bed = RedisBed::in_data(&[]).await;
-    let gateway = start(bed.dir.path(), &bed.config_text());
+    let gateway = start(bed.settings()).await;
     let set = command(&["SET", "free:1", &"v".repeat(31 * MIB)]);
     let mut stalled = Vec::new();
     for _ in 0..=BUDGET_MIB / 31 {
@@ -159,11 +155,12 @@ async fn a_stalled_redis_sender_makes_room_for_a_waiting_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_redis_command_without_room_is_refused_and_fails_its_transaction() {
-    let (bed, grant) = (RedisBed::in_data(&[]).await, Grant::of("orders/1").await);
-    let gateway = start(bed.dir.path(), &grant.with_cell(&bed.config_text()));
+    let (bed, cell) = (RedisBed::in_data(&[]).await, LiveCell::start().await);
+    let guard = cell.acquire("orders/1").await;
+    let (gateway, ticket) = (start(cell.behind(bed.settings())).await, guard.tickets());
     let holder = async || {
         let mut client = bed.app(gateway.address).await;
-        assert_eq!(client.ask(&["FENCE", "TICKET", &grant.ticket]).await, "+OK");
+        assert_eq!(client.ask(&["FENCE", "TICKET", &ticket]).await, "+OK");
         client
     };
     // The gateway keeps a guarded write until the earlier commands have been answered.
@@ -192,11 +189,8 @@ async fn a_redis_command_without_room_is_refused_and_fails_its_transaction() {
 
 #[tokio::test]
 async fn a_stalled_upload_to_the_store_makes_room_for_a_waiting_one() {
-    let dir = tempfile::tempdir().unwrap();
-    write_client_config(&dir.path().join("client.toml"));
-    let text = "listen = '127.0.0.1:0'\n[store]\ndata = 'data'\n[[guard]]\nkey = 'k'\n\
-                lock = 'job'\n[cell]\nclient_config = 'client.toml'\n";
-    let (gateway, ticket) = (start(dir.path(), text), ticket("job", 5));
+    let settings = store_settings().with("guard = [{ key = 'k', lock = 'job' }]");
+    let (gateway, ticket) = (start(settings).await, ticket("job", 5));
     let head = format!(
         "PUT /kv/k HTTP/1.1\r\nHost: s\r\nFencing-Token: {ticket}\r\nContent-Length: {MIB}\r\n\
          Expect: 100-continue\r\n\r\n"

@@ -1,49 +1,55 @@
 //! Presents tickets that are given as text, such as those of a real lock service.
 
-use mysql_async::Conn;
-use tokio_postgres::{Client, Config, NoTls};
+use lockd_testbed::fenced::connect_postgres;
+use tokio_postgres::Client;
 
-use super::mysql::run;
+use super::{Connection, Database, Failure};
+
+/// A connection that writes under the last ticket that it was given. Refusals are returned as their
+/// codes.
+pub struct Presenter {
+    pub connection: Connection,
+    ticket: String,
+}
+
+impl Presenter {
+    pub fn new(connection: Connection) -> Presenter {
+        let ticket = String::new();
+        Presenter { connection, ticket }
+    }
+
+    /// Presents a ticket, and keeps it for later writes.
+    pub async fn show(&mut self, ticket: String) -> Result<(), String> {
+        self.ticket = ticket;
+        code(self.connection.transact(&self.ticket, &[]).await)
+    }
+
+    /// Increments a number that `orders/%` guards. In SQL, each transaction presents the ticket.
+    pub async fn write(&mut self) -> Result<(), String> {
+        if self.connection.database() == Database::Redis {
+            return code(self.connection.try_run("INCR orders:n").await.map(drop));
+        }
+        let write = "update orders set n = n + 1 where id = 1";
+        code(self.connection.transact(&self.ticket, &[write]).await)
+    }
+}
+
+fn code(outcome: Result<(), Failure>) -> Result<(), String> {
+    outcome.map_err(|failure| {
+        assert!(!failure.code.is_empty(), "not a refusal: {failure}");
+        failure.code
+    })
+}
+
+/// Like [`Database::present`], but in PostgreSQL with `set_config`, as drivers' wrappers do.
+pub fn present_in_query(kind: Database, ticket: &str) -> String {
+    match kind {
+        Database::Postgres => format!("select set_config('fence.ticket', '{ticket}', true)"),
+        _ => kind.present(ticket),
+    }
+}
 
 /// Connects to PostgreSQL with a start-up ticket.
 pub async fn connect_to_postgres(url: &str, ticket: &str) -> Result<Client, tokio_postgres::Error> {
-    let mut config: Config = url.parse()?;
-    config.options(format!("-c fence.ticket={ticket}"));
-    let (client, connection) = config.connect(NoTls).await?;
-    tokio::spawn(connection);
-    Ok(client)
-}
-
-/// Runs statements in a transaction under a ticket. Rolls back after the first error.
-pub async fn transact_in_postgres(
-    client: &Client,
-    ticket: &str,
-    statements: &[&str],
-) -> Result<(), tokio_postgres::Error> {
-    let present = format!("set local fence.ticket = '{ticket}'");
-    for sql in [&["begin", &present], statements, &["commit"]].concat() {
-        if let Err(error) = client.batch_execute(sql).await {
-            // A connection that has ended needs no rollback.
-            let _ = client.batch_execute("rollback").await;
-            return Err(error);
-        }
-    }
-    Ok(())
-}
-
-/// Runs statements in a transaction under a ticket. Rolls back after the first error.
-pub async fn transact_in_mysql(
-    conn: &mut Conn,
-    ticket: &str,
-    statements: &[&str],
-) -> Result<(), mysql_async::Error> {
-    let present = format!("set @fence_transaction_ticket = '{ticket}'");
-    for sql in [&["begin", &present], statements, &["commit"]].concat() {
-        if let Err(error) = run(conn, sql).await {
-            // A connection that has ended needs no rollback.
-            let _ = run(conn, "rollback").await;
-            return Err(error);
-        }
-    }
-    Ok(())
+    connect_postgres(url, Some(ticket)).await
 }

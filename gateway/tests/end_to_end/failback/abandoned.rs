@@ -1,101 +1,71 @@
 //! A holder's statement that is still running when its server becomes the primary again.
 
-use std::sync::Arc;
-
-use lockd::dev::DevCell;
-use lockd_testbed::{mariadb, postgres};
+use lockd_testbed::mariadb::replication;
 use mysql_async::prelude::Queryable;
 
-use super::{Mariadb, Pair, Postgres, serve, ticket};
+use super::Pair;
 use crate::common::mysql::{self, MysqlBed};
-use crate::common::{self, Bed, in_time, until};
+use crate::common::{Database, Fixture, in_time, until};
 
 /// Switches over and back while a holder runs `endless`, and lets a successor write on both
-/// servers. `is_running` looks for that statement, and `rejoin` runs before the switch back.
-async fn switch_twice<P: Pair>(
-    pair: &mut P,
-    endless: &str,
-    is_running: impl AsyncFn(&P) -> bool,
-    rejoin: impl AsyncFn(&P),
-) {
-    let (cell, dir) = (DevCell::start(None).unwrap(), tempfile::tempdir().unwrap());
-    let locks = lockd_client::Client::builder().config_file(cell.client_config());
-    let locks = locks.unwrap().connect().await.unwrap();
-    let (primary, replica) = pair.servers();
-    let (primary, replica) = (primary.address(), replica.address());
-    let text = pair
-        .config_text()
-        .replace("client.toml", &cell.gateway_config().display().to_string())
-        .replace(&primary, &format!("{primary},{replica}"));
-    let gateway = serve(dir.path(), "gateway.toml", &text);
-    let first = locks.lock(pair.lock(1)).acquire().await.unwrap();
-    pair.write(&gateway, &ticket(&first)).await.unwrap();
-    let mut old = pair.holder(&gateway, &ticket(&first)).await.unwrap();
-    let (closed, ()) = tokio::join!(in_time(P::run(&mut old, endless)), async {
-        until(async || is_running(pair).await).await;
-        pair.set_read_only(true).await;
-        pair.promote();
+/// servers. The query `running` counts that statement, and `rejoin` runs before the switch back.
+async fn switch_twice(mut pair: Pair, endless: &str, running: &str, rejoin: impl AsyncFn(&Pair)) {
+    let mut admin = pair.primary.admin().await;
+    let mut is_running = async || admin.number(running).await > 0;
+    let (gateway, lock) = (pair.serve_both().await, pair.primary.lock("orders/1"));
+    let first = pair.cell.acquire(&lock).await;
+    pair.write(&gateway, &first.tickets()).await.unwrap();
+    let mut old = pair.holder(&gateway, &first.tickets()).await.unwrap();
+    let (closed, ()) = tokio::join!(in_time(old.try_run(endless)), async {
+        until(&mut is_running).await;
+        pair.switch_over().await;
     });
     assert!(closed.is_err());
     first.release().await.unwrap();
-    let second = locks.lock(pair.lock(1)).acquire().await.unwrap();
-    pair.write(&gateway, &ticket(&second)).await.unwrap();
-    rejoin(pair).await;
-    pair.servers().1.crash();
-    assert!(is_running(pair).await);
+    let second = pair.cell.acquire(&lock).await;
+    pair.write(&gateway, &second.tickets()).await.unwrap();
+    rejoin(&pair).await;
+    pair.replica.crash();
+    assert!(is_running().await);
     pair.set_read_only(false).await;
-    pair.write(&gateway, &ticket(&second)).await.unwrap();
+    pair.write(&gateway, &second.tickets()).await.unwrap();
+    assert!(!is_running().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_postgresql_statement_ends_before_its_successor_writes_on_the_returned_server() {
-    let bed = Bed::on(Arc::new(common::start_server())).await;
-    let admin = bed.admin().await;
+    let primary = Fixture::alone(Database::Postgres).await;
     // By default, the server itself ends a holder's statement soon after its connection.
     let let_finish = "alter role app set client_connection_check_interval = 0";
-    admin.batch_execute(let_finish).await.unwrap();
-    let standby = postgres::replica(&bed.server).unwrap();
-    let sql = "select from pg_stat_activity where usename = 'app' and wait_event = 'PgSleep'";
-    let is_running = async |_: &Postgres| admin.execute(sql, &[]).await.unwrap() > 0;
-    let (mut pair, endless) = (Postgres(bed, standby), "select pg_sleep(600)");
-    Box::pin(switch_twice(&mut pair, endless, &is_running, async |_| {})).await;
-    assert!(!is_running(&pair).await);
+    primary.sql(let_finish).await;
+    let running = primary.connection_count_query("app") + " and wait_event = 'PgSleep'";
+    let (pair, endless) = (Pair::postgres(primary).await, "select pg_sleep(600)");
+    Box::pin(switch_twice(pair, endless, &running, async |_| {})).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_procedure_ends_before_its_successor_writes_on_the_returned_server_mariadb_only() {
-    mysql::require_mariadb("its statements for replication differ");
-    let start = |id: &str| mysql::start_server(&[id, "--log-slave-updates", "--gtid-strict-mode"]);
-    let (primary, replica) = (start("--server-id=1"), start("--server-id=2"));
-    mariadb::replication::follow(&replica, &primary).unwrap();
-    let mut pair = Mariadb(MysqlBed::on(Arc::new(primary)).await, replica);
+    let pair = Pair::mariadb().await;
     let create = "create procedure endless() \
                   begin do get_lock('endless', 0); loop do sleep(0.1); end loop; end";
-    mysql::run_all(&mut pair.0.admin().await, &[create]).await;
-    let sql = "select is_free_lock('endless')";
-    let is_running = async |it: &Mariadb| mysql::number(&mut it.0.admin().await, sql).await == 0;
-    let rejoin = async |Mariadb(bed, interim): &Mariadb| {
-        let mut old = bed.admin().await;
-        mysql::run_all(&mut old, &["set global gtid_slave_pos = @@gtid_binlog_pos"]).await;
-        mariadb::replication::follow(&bed.server, interim).unwrap();
-        mariadb::replication::catch_up(&bed.server, interim).unwrap();
-        mysql::run_all(&mut old, &["stop slave", "reset slave all"]).await;
+    pair.primary.sql(create).await;
+    let rejoin = async |pair: &Pair| {
+        let mut old = pair.primary.admin().await;
+        old.run("set global gtid_slave_pos = @@gtid_binlog_pos")
+            .await;
+        replication::follow(&pair.primary.server, &pair.replica).unwrap();
+        replication::catch_up(&pair.primary.server, &pair.replica).unwrap();
+        old.run_all(&["stop slave", "reset slave all"]).await;
     };
-    Box::pin(switch_twice(
-        &mut pair,
-        "call endless()",
-        &is_running,
-        rejoin,
-    ))
-    .await;
-    assert!(!is_running(&pair).await);
+    let running = "select not is_free_lock('endless')";
+    Box::pin(switch_twice(pair, "call endless()", running, rejoin)).await;
 }
 
 #[tokio::test]
 async fn only_a_connection_of_the_same_server_and_run_is_killed_in_mysql_and_mariadb() {
     let mut bed = MysqlBed::alone().await;
     let earlier = bed.boot().await;
-    let server = Arc::get_mut(&mut bed.server).unwrap();
+    let server = bed.own_server();
     server.stop();
     server.run().unwrap();
     let (mut admin, mut other) = (bed.admin().await, bed.bypass().await);

@@ -4,25 +4,25 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::{Job, LAPSE, Site, insert};
+use super::{Job, LAPSE, insert};
 use crate::common::raw::{Raw, query};
-use crate::common::{Bed, in_time, until};
+use crate::common::{Bed, LiveCell, in_time, until};
 
 /// A holder that sends exactly the given messages.
-struct Holder {
-    job: Job,
+struct Holder<'a> {
+    job: Job<'a>,
     raw: Raw,
 }
 
-impl Holder {
+impl<'a> Holder<'a> {
     /// Opens a transaction that has inserted `row`. The server has not answered `forwarded` when it
     /// falls silent.
-    async fn stalled(bed: &Bed, site: &Site, row: u32, forwarded: Option<&str>) -> Holder {
-        let (job, mut other) = site.job(row, "").await;
-        other.run("rollback").await.unwrap();
+    async fn stalled(bed: &'a Bed, cell: &LiveCell, row: u32, forwarded: Option<&str>) -> Self {
+        let (job, mut other) = Job::start(bed, cell, row, "").await;
+        other.run("rollback").await;
         let mut raw = bed.raw(job.gateway.address).await;
-        let ticket = job.guard.as_ref().unwrap().ticket().unwrap();
-        let opening = format!("begin; {} = '{ticket}'; {}", site.present, insert(row));
+        let present = bed.kind.present(&job.guard.as_ref().unwrap().tickets());
+        let opening = format!("begin; {present}; {}", insert(row));
         assert_eq!(raw.ask(&opening).await.last().unwrap(), "ready T");
         if let Some(sql) = forwarded {
             job.network.line.hold_requests(Some("forwarded"));
@@ -32,6 +32,15 @@ impl Holder {
         job.network.line.cut();
         sleep(LAPSE).await;
         Holder { job, raw }
+    }
+
+    /// Sends a statement, and waits until the gateway reports that it holds the session.
+    async fn send_held(&mut self, sql: &str) {
+        self.raw.send(&query(sql)).await;
+        self.job
+            .gateway
+            .until_logged(&["a holder's session waits"])
+            .await;
     }
 
     /// Sends a cancel request, whose connection the gateway closes after it has forwarded that.
@@ -50,26 +59,26 @@ impl Holder {
     }
 }
 
-async fn a_forwarded_commit_is_not_reported_as_refused(bed: &Bed, site: &Site) {
-    let mut holder = Holder::stalled(bed, site, 20, Some("commit")).await;
-    holder.raw.send(&query(&insert(21))).await;
+async fn a_forwarded_commit_is_not_reported_as_refused(bed: &Bed, cell: &LiveCell) {
+    let mut holder = Holder::stalled(bed, cell, 20, Some("commit")).await;
+    holder.send_held(&insert(21)).await;
     holder.job.guard.take().unwrap().release().await.unwrap();
     holder.job.network.line.heal();
     holder.expect_end("error 08006").await;
     holder.job.network.line.hold_requests(None);
-    assert!(site.has_committed(&holder.job).await);
+    assert!(holder.job.has_committed().await);
 }
 
-async fn a_cancelled_commit_never_runs(bed: &Bed, site: &Site) {
-    let mut holder = Holder::stalled(bed, site, 22, None).await;
-    holder.raw.send(&query("commit")).await;
+async fn a_cancelled_commit_never_runs(bed: &Bed, cell: &LiveCell) {
+    let mut holder = Holder::stalled(bed, cell, 22, None).await;
+    holder.send_held("commit").await;
     let _request = holder.cancel().await;
     holder.expect_end("error 57014").await;
-    assert!(!site.has_committed(&holder.job).await);
+    assert!(!holder.job.has_committed().await);
 }
 
-async fn a_cancel_also_stops_the_forwarded_statement(bed: &Bed, site: &Site) {
-    let mut holder = Holder::stalled(bed, site, 23, Some("select pg_sleep(600)")).await;
+async fn a_cancel_also_stops_the_forwarded_statement(bed: &Bed, cell: &LiveCell) {
+    let mut holder = Holder::stalled(bed, cell, 23, Some("select pg_sleep(600)")).await;
     let line = holder.job.network.line.clone();
     // The statement begins, while the server stays too slow for a term.
     line.set_delay(LAPSE);
@@ -78,15 +87,15 @@ async fn a_cancel_also_stops_the_forwarded_statement(bed: &Bed, site: &Site) {
     let (admin, pid) = (bed.admin().await, holder.raw.pid);
     let sql = "select from pg_stat_activity where pid = $1 and wait_event = 'PgSleep'";
     until(async || !admin.query(sql, &[&pid]).await.unwrap().is_empty()).await;
-    holder.raw.send(&query("commit")).await;
+    holder.send_held("commit").await;
     let _request = holder.cancel().await;
     holder.expect_end("error 08006").await;
-    assert!(!site.has_committed(&holder.job).await);
+    assert!(!holder.job.has_committed().await);
 }
 
-async fn a_cancel_after_the_hold_spares_the_session(bed: &Bed, site: &Site) {
-    let mut holder = Holder::stalled(bed, site, 24, None).await;
-    holder.raw.send(&query("select 1")).await;
+async fn a_cancel_after_the_hold_spares_the_session(bed: &Bed, cell: &LiveCell) {
+    let mut holder = Holder::stalled(bed, cell, 24, None).await;
+    holder.send_held("select 1").await;
     holder.job.network.line.heal();
     assert_eq!(holder.raw.outcome(b"", 1).await, ["done SELECT 1"]);
     in_time(holder.cancel().await.read_to_end(&mut Vec::new()))
@@ -100,12 +109,11 @@ async fn a_cancel_after_the_hold_spares_the_session(bed: &Bed, site: &Site) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_held_sessions_last_answer_is_true() {
-    let bed = Bed::new().await;
-    let site = Site::postgres(&bed);
+    let (bed, cell) = (Bed::new().await, LiveCell::start().await);
     tokio::join!(
-        Box::pin(a_forwarded_commit_is_not_reported_as_refused(&bed, &site)),
-        Box::pin(a_cancelled_commit_never_runs(&bed, &site)),
-        Box::pin(a_cancel_also_stops_the_forwarded_statement(&bed, &site)),
-        Box::pin(a_cancel_after_the_hold_spares_the_session(&bed, &site)),
+        Box::pin(a_forwarded_commit_is_not_reported_as_refused(&bed, &cell)),
+        Box::pin(a_cancelled_commit_never_runs(&bed, &cell)),
+        Box::pin(a_cancel_also_stops_the_forwarded_statement(&bed, &cell)),
+        Box::pin(a_cancel_after_the_hold_spares_the_session(&bed, &cell)),
     );
 }

@@ -1,12 +1,13 @@
 //! A primary and its replica, which switch over with the statements of `docs/gateway/failover.md`.
 
+use std::fmt::Display;
+
 use lockd_testbed::postgres::replication::StreamingPair;
 use lockd_testbed::{Pair as _, Server};
 use mysql_async::prelude::Queryable as _;
-use tokio_postgres::SimpleQueryMessage;
 
 use crate::common::mysql::{self, is_mysql};
-use crate::common::{try_connect, until};
+use crate::common::{Connection, Database, GatewayConfig, until};
 
 /// The jobs' table and user, and the two tables that the released scripts guard.
 const APPLICATION: &str = "create table runs (id int primary key); create user job;
@@ -17,7 +18,11 @@ const KILLS: &str = "SELECT CONCAT('KILL ', id, ';') FROM information_schema.pro
     WHERE id <> CONNECTION_ID() AND user <> 'system user'
       AND command <> 'Daemon' AND command NOT LIKE 'Binlog Dump%';";
 
-const PROMOTE: &str = "STOP REPLICA; RESET REPLICA ALL; SET GLOBAL read_only = OFF;";
+const PROMOTE: [&str; 3] = [
+    "STOP REPLICA;",
+    "RESET REPLICA ALL;",
+    "SET GLOBAL read_only = OFF;",
+];
 
 /// The servers. Number 0 is the primary, as of the last [`Servers::rejoin`].
 pub(super) enum Servers {
@@ -46,35 +51,33 @@ impl Servers {
 
     async fn with_application(self, url: &str) -> Servers {
         let mut admin = Connection::open(url).await.unwrap();
-        admin.rows("create database shop").await;
-        self.admin(0).await.rows(APPLICATION).await;
+        admin.run("create database shop").await;
+        let statements = Vec::from_iter(APPLICATION.split(';'));
+        self.admin(0).await.run_all(&statements).await;
         until(async || Connection::open(&self.admin_url(1)).await.is_ok()).await;
         self
     }
 
-    pub(super) fn scheme(&self) -> &'static str {
+    fn kind_and_servers(&self) -> (Database, [&Server; 2]) {
         match self {
-            Servers::Postgres(_) => "postgres",
-            Servers::Mysql(_) => "mysql",
+            Servers::Postgres(pair) => (Database::Postgres, pair.servers()),
+            Servers::Mysql(pair) => (Database::Mysql, pair.each_ref()),
         }
     }
 
-    /// Returns the servers' section of `gateway.toml`.
-    pub(super) fn section(&self) -> String {
-        let servers = match self {
-            Servers::Postgres(pair) => pair.servers(),
-            Servers::Mysql(pair) => pair.each_ref(),
-        };
-        let (scheme, hosts) = (self.scheme(), servers.map(Server::address).join(","));
-        let url = format!("{scheme}://fence_gateway@{hosts}/shop");
-        format!("[{scheme}]\nurl = '{url}'\nfenced_users = ['job']")
+    pub(super) fn settings(&self) -> GatewayConfig {
+        let hosts = self.kind_and_servers().1.map(Server::address).join(",");
+        GatewayConfig::new(&self.url("fence_gateway", hosts)).with_server("fenced_users = ['job']")
+    }
+
+    pub(super) fn url(&self, user: &str, address: impl Display) -> String {
+        let scheme = self.kind_and_servers().0.scheme();
+        format!("{scheme}://{user}@{address}/shop")
     }
 
     pub(super) fn admin_url(&self, server: usize) -> String {
-        match self {
-            Servers::Postgres(pair) => pair.servers()[server].url("postgres", "shop"),
-            Servers::Mysql(pair) => pair[server].url("root", "shop"),
-        }
+        let (kind, servers) = self.kind_and_servers();
+        servers[server].url(kind.superuser(), "shop")
     }
 
     pub(super) async fn admin(&self, server: usize) -> Connection {
@@ -83,19 +86,15 @@ impl Servers {
 
     /// Installs the fence of 0.10.0.
     pub(super) async fn install_released(&self) {
-        match self.admin(0).await {
-            Connection::Postgres(admin) => {
-                let script = include_str!("../released/postgres_0.10.0.sql");
-                admin.batch_execute(script).await.unwrap();
-            }
-            Connection::Mysql(mut admin) => {
+        let statements = match self {
+            Servers::Postgres(_) => vec![include_str!("../released/postgres_0.10.0.sql")],
+            Servers::Mysql(_) => {
                 let script = include_str!("../released/mysql_0.10.0.sql");
-                let (_, statements) = script.split_once("delimiter //\n").unwrap();
-                for statement in statements.split_terminator("\n//\n") {
-                    admin.query_drop(statement).await.expect(statement);
-                }
+                let (_, body) = script.split_once("delimiter //\n").unwrap();
+                body.split_terminator("\n//\n").collect()
             }
-        }
+        };
+        self.admin(0).await.run_all(&statements).await;
     }
 
     /// Demotes the primary and promotes the replica. PostgreSQL is stopped. The other servers get
@@ -106,17 +105,17 @@ impl Servers {
             return Vec::new();
         }
         let mut old = self.admin(0).await;
-        old.rows(&format!("SET GLOBAL {read_only} = ON")).await;
-        let demoted_at = old.history().await;
-        let kills = old.rows(KILLS).await;
+        old.run(&format!("SET GLOBAL {read_only} = ON")).await;
+        let demoted_at = history(&mut old).await;
+        let kills = old.run(KILLS).await;
         for kill in &kills {
-            if let Err(error) = old.query(kill).await {
+            if let Err(error) = old.try_run(kill).await {
                 assert!(error.contains("Unknown thread id"), "{error}");
             }
         }
-        until(async || !old.rows(KILLS).await.iter().any(|it| kills.contains(it))).await;
+        until(async || !old.run(KILLS).await.iter().any(|it| kills.contains(it))).await;
         self.await_same_history().await;
-        self.admin(1).await.rows(PROMOTE).await;
+        self.admin(1).await.run_all(&PROMOTE).await;
         demoted_at
     }
 
@@ -125,14 +124,9 @@ impl Servers {
         match self {
             Servers::Postgres(pair) => pair.rejoin().unwrap(),
             Servers::Mysql(pair) => {
-                let mut old = Connection::open(&pair[0].url("root", "shop"))
-                    .await
-                    .unwrap();
-                assert_eq!(
-                    old.history().await,
-                    demoted_at,
-                    "a read-only server has written"
-                );
+                let old = Connection::open(&pair[0].url("root", "shop")).await;
+                let history = history(&mut old.unwrap()).await;
+                assert_eq!(history, demoted_at, "a read-only server has written");
                 pair.swap(0, 1);
                 follow(pair).await;
             }
@@ -145,14 +139,14 @@ impl Servers {
         if let Servers::Postgres(_) = self {
             // A server in recovery cannot write.
             let written = primary
-                .rows("select pg_current_wal_flush_lsn()")
+                .run("select pg_current_wal_flush_lsn()")
                 .await
                 .concat();
             let follows = format!(
                 "select pg_is_in_recovery() and pg_last_wal_replay_lsn() >= '{written}'
                    from pg_stat_wal_receiver where status = 'streaming'"
             );
-            return until(async || replica.rows(&follows).await == ["t"]).await;
+            return until(async || replica.run(&follows).await == ["t"]).await;
         }
         let mut observer = mysql::connect(&self.admin_url(1)).await;
         until(async || {
@@ -162,14 +156,14 @@ impl Servers {
             assert_eq!(field("Last_SQL_Error"), "");
             let role = if is_mysql() { "Replica" } else { "Slave" };
             let runs = |thread| field(&format!("{role}_{thread}_Running")) == "Yes";
-            runs("IO") && runs("SQL") && primary.history().await == replica.history().await
+            runs("IO") && runs("SQL") && history(&mut primary).await == history(&mut replica).await
         })
         .await;
         // MariaDB logs a transaction just before its rows become visible.
         if !is_mysql() {
-            let position = primary.rows("select @@gtid_binlog_pos").await.concat();
+            let position = primary.run("select @@gtid_binlog_pos").await.concat();
             let wait = format!("select master_gtid_wait('{position}', 1)");
-            until(async || replica.rows(&wait).await == ["0"]).await;
+            until(async || replica.run(&wait).await == ["0"]).await;
         }
     }
 }
@@ -191,56 +185,17 @@ async fn follow([primary, replica]: &[Server; 2]) {
         primary.port()
     );
     let admin = Connection::open(&replica.url("root", "mysql")).await;
-    admin.unwrap().rows(&sql).await;
+    admin
+        .unwrap()
+        .run_all(&Vec::from_iter(sql.split(';')))
+        .await;
 }
 
-pub(super) enum Connection {
-    Postgres(tokio_postgres::Client),
-    Mysql(mysql_async::Conn),
-}
-
-impl Connection {
-    pub(super) async fn open(url: &str) -> Result<Connection, String> {
-        Ok(match url.starts_with("postgres") {
-            true => Connection::Postgres(try_connect(url).await.map_err(describe)?),
-            false => Connection::Mysql(mysql::try_connect(url).await.map_err(describe)?),
-        })
-    }
-
-    /// Runs statements one by one, and returns the only column of their rows.
-    pub(super) async fn query(&mut self, sql: &str) -> Result<Vec<String>, String> {
-        let mut rows = Vec::new();
-        for statement in sql.split("; ").flat_map(|part| part.split(";\n")) {
-            match self {
-                Connection::Postgres(client) => {
-                    for message in client.simple_query(statement).await.map_err(describe)? {
-                        if let SimpleQueryMessage::Row(row) = message {
-                            rows.extend(row.get(0).map(str::to_owned));
-                        }
-                    }
-                }
-                Connection::Mysql(conn) => {
-                    rows.extend(conn.query::<String, _>(statement).await.map_err(describe)?);
-                }
-            }
-        }
-        Ok(rows)
-    }
-
-    pub(super) async fn rows(&mut self, sql: &str) -> Vec<String> {
-        self.query(sql).await.expect(sql)
-    }
-
-    /// Returns the GTIDs in the binary log, with one entry for each server that has written.
-    async fn history(&mut self) -> Vec<String> {
-        let sql = "select /*M! @@gtid_binlog_state */ /*!80000 @@global.gtid_executed */";
-        let gtids = self.rows(sql).await.concat();
-        let mut history = Vec::from_iter(gtids.split(',').map(|it| it.trim().to_owned()));
-        history.sort();
-        history
-    }
-}
-
-fn describe(error: impl std::fmt::Debug) -> String {
-    format!("{error:?}")
+/// Returns the GTIDs in the binary log, with one entry for each server that has written.
+async fn history(admin: &mut Connection) -> Vec<String> {
+    let sql = "select /*M! @@gtid_binlog_state */ /*!80000 @@global.gtid_executed */";
+    let gtids = admin.run(sql).await.concat();
+    let mut history = Vec::from_iter(gtids.split(',').map(|it| it.trim().to_owned()));
+    history.sort();
+    history
 }

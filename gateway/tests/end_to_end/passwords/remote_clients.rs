@@ -2,11 +2,9 @@
 //! address. A local balancer's PROXY header makes a client remote, so no second machine is needed.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use lockd::dev::DevCell;
 use mysql_async::ChangeUserOpts;
 use mysql_async::prelude::Queryable;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
@@ -14,21 +12,19 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::mysql::{self, MysqlBed, is_mysql};
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::{Bed, GatewayProcess, Running, login, refused, start_gateway, try_connect};
+use crate::common::{Bed, GatewayConfig, LiveCell, Running, Watched, refused, try_connect};
+use crate::monitoring::to_mysql_socket;
 
 /// A gateway, with one address for remote clients and one for local ones.
 pub(super) struct Site {
     pub(super) remote: Running,
     pub(super) local: Running,
-    _gateway: GatewayProcess,
+    _gateway: Watched,
 }
 
 impl Site {
-    pub(super) async fn new(dir: &Path, config: &str) -> Site {
-        let file = dir.join("gateway.toml");
-        let text = format!("proxy_protocol_from = ['127.0.0.1']\n{config}");
-        std::fs::write(&file, text).unwrap();
-        let gateway = start_gateway(&file);
+    pub(super) async fn new(settings: GatewayConfig) -> Site {
+        let gateway = Watched::start(settings.with("proxy_protocol_from = ['127.0.0.1']")).await;
         Site {
             remote: balancer("192.0.2.7", gateway.address).await,
             local: balancer("127.0.0.1", gateway.address).await,
@@ -60,54 +56,34 @@ fn assert_unproven((code, message): (String, String)) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgresql_trust_admits_only_local_clients() {
-    let (bed, cell) = (Bed::new().await, DevCell::start(None).unwrap());
-    let locks = lockd_client::Client::builder().config_file(cell.client_config());
-    let locks = locks.unwrap().connect().await.unwrap();
-    let guard = locks.lock("job").acquire().await.unwrap();
-    let text = bed
-        .config_text()
-        .replace("[postgres]\n", "[postgres]\nfenced_users = ['app']\n")
-        .replace("client.toml", cell.gateway_config().to_str().unwrap());
-    let site = Site::new(bed.dir.path(), &text).await;
-    let holder = login(&[("job", guard.token().0)], "app");
-    let marks = async || {
-        let sql = "select from fence.hw where lock = 'job'";
-        bed.admin().await.query(sql, &[]).await.unwrap().len()
-    };
+    let (bed, cell) = (Bed::new().await, LiveCell::start().await);
+    let (_guard, holder) = cell.acquire_as("job", "app").await;
+    let settings = bed.settings().with_server("fenced_users = ['app']");
+    let site = Site::new(cell.behind(settings)).await;
+    let log_in = async |user: &str, at: &Running| try_connect(&bed.url(user, at.address)).await;
+    let marks = "select count(*) from fence.hw where lock = 'job'";
 
     for user in ["postgres", &holder] {
-        assert_unproven(refused(
-            try_connect(&bed.url(user, site.remote.address)).await,
-        ));
+        assert_unproven(refused(log_in(user, &site.remote).await));
     }
-    assert_eq!(marks().await, 0);
+    assert_eq!(bed.sql(marks).await, ["0"]);
     for user in ["scram_user:pencil", "md5_user:pencil"] {
-        try_connect(&bed.url(user, site.remote.address))
-            .await
-            .unwrap();
+        log_in(user, &site.remote).await.unwrap();
     }
-    try_connect(&bed.url(&holder, site.local.address))
-        .await
-        .unwrap();
-    assert_eq!(marks().await, 1);
+    log_in(&holder, &site.local).await.unwrap();
+    assert_eq!(bed.sql(marks).await, ["1"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_poolers_trust_admits_only_local_clients() {
     let bed = Bed::new().await;
     let pooler = PrivatePooler::start(bed.server.port(), 2);
-    let section = format!(
-        "[postgres]\nmode = 'transaction'\npooler = {{ host = '127.0.0.1', port = {} }}\n",
-        pooler.config().port
-    );
-    let text = bed.config_text().replace("[postgres]\n", &section);
-    let site = Site::new(bed.dir.path(), &text).await;
-    assert_unproven(refused(
-        try_connect(&bed.url("app", site.remote.address)).await,
-    ));
-    try_connect(&bed.url("app", site.local.address))
-        .await
-        .unwrap();
+    let port = pooler.config().port;
+    let lines = format!("mode = 'transaction'\npooler = {{ host = '127.0.0.1', port = {port} }}");
+    let site = Site::new(bed.settings().with_server(&lines)).await;
+    let log_in = async |at: &Running| try_connect(&bed.url("app", at.address)).await;
+    assert_unproven(refused(log_in(&site.remote).await));
+    log_in(&site.local).await.unwrap();
 }
 
 /// Logs in as `user`, both at once and by a change of user, and returns the outcomes.
@@ -138,7 +114,7 @@ async fn assert_only_local(bed: &MysqlBed, site: &Site, user: &str, password: &s
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mariadb_account_without_a_password_admits_only_local_clients() {
     let bed = MysqlBed::new().await;
-    let site = Site::new(bed.dir.path(), &bed.config_text()).await;
+    let site = Site::new(bed.settings()).await;
     let holder = bed.try_holder(site.remote.address, &[("orders/1", 5)]);
     assert_unproven(mysql::refused(holder.await));
     let marks = format!(
@@ -175,15 +151,6 @@ async fn mariadbs_socket_authentication_admits_only_local_clients() {
     mysql::run_all(&mut bed.admin().await, &account).await;
     // MySQL caches the password, and then needs no TLS for it.
     mysql::connect(&bed.server.url("native:pencil", &bed.database)).await;
-    let url = bed.server.url("fence_gateway", &bed.database);
-    let socket = bed.server.directory().join("socket");
-    let settings = format!(
-        "host = {socket:?}\nuser = 'fence_gateway'\ndatabase = '{}'\nallow_superusers = true",
-        bed.database
-    );
-    let text = bed
-        .config_text()
-        .replace(&format!("url = {url:?}"), &settings);
-    let site = Site::new(bed.dir.path(), &text).await;
+    let site = Site::new(to_mysql_socket(&bed).with_server("allow_superusers = true")).await;
     assert_only_local(&bed, &site, user, "wrong").await;
 }

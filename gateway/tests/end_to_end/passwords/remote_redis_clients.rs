@@ -6,7 +6,7 @@ use crate::common::redis::{Client, RedisBed};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_redis_without_a_password_serves_only_local_clients() {
     let bed = RedisBed::in_data(&[]).await;
-    let site = Site::new(bed.dir.path(), &bed.config_text()).await;
+    let site = Site::new(bed.settings()).await;
     let read = async |gateway| Client::connect(gateway).await.ask(&["GET", "free:1"]).await;
     assert!(read(site.remote.address).await.starts_with("-NOAUTH"));
     Client::log_in(site.remote.address, "app", "app").await;

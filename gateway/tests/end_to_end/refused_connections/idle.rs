@@ -1,28 +1,25 @@
 //! After bursts and reloads, an idle gateway keeps three connections, which suffice on a full
 //! server.
 
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_runtime::status_socket::{self, Answer};
-use mysql_async::prelude::Queryable as _;
-use rustix::process::Signal;
 
-use super::{SESSIONS, WRITE, serve, serve_redis, write_as_holder};
+use super::{SESSIONS, WRITE, refuse_gateway, serve, serve_redis, write_as_holder};
 use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::RedisBed;
-use crate::common::{self, Bed, GatewayProcess, in_time, until};
+use crate::common::{Database, Fixture, Watched, in_time, until};
 
 const IDLE_CONNECTIONS_MAX: i64 = 3;
 
 /// Reloads the gateway with another user in `fenced_users`, and waits for the result.
-async fn reload(gateway: &GatewayProcess, dir: &Path, number: u64) {
-    let file = dir.join("gateway.toml");
-    let text = std::fs::read_to_string(&file).unwrap();
-    let list = format!("fenced_users = ['user{number}', ");
-    std::fs::write(&file, text.replace("fenced_users = [", &list)).unwrap();
-    gateway.signal(Signal::HUP);
+async fn reload(fixture: &Fixture, gateway: &Watched, number: u64) {
+    let users = Vec::from_iter((1..=number).map(|it| format!("user{it}")));
+    gateway.reload(
+        fixture
+            .settings()
+            .with_server(&format!("fenced_users = {users:?}")),
+    );
     until(async || match status_socket::ask(gateway.address).await {
         Some(Answer::Status(status)) => status.in_use.is_some_and(|it| it.reloads == number),
         _ => false,
@@ -40,73 +37,58 @@ async fn until_idle(most: i64, mut count: impl AsyncFnMut() -> i64) {
     .await;
 }
 
-/// Without sharing, each gateway instance would have two connections or more.
-#[track_caller]
-fn assert_reloads_added_none(connections: i64) {
+/// Checks the gateway's connections after the reloads and once it is idle, and refuses new ones.
+async fn refuse_once_idle(fixture: &Fixture, most: i64) {
+    let mut admin = fixture.admin().await;
+    let own = fixture.connection_count_query("fence_gateway");
+    // Without sharing, each gateway instance would have two connections or more.
+    let connections = admin.number(&own).await;
     assert!(connections.unsigned_abs() < 2 * SESSIONS, "{connections}");
-}
-
-fn with_fenced_users(text: &str) -> String {
-    text.replace("\nurl = ", "\nfenced_users = []\nurl = ")
+    until_idle(most, async || admin.number(&own).await).await;
+    refuse_gateway(fixture).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_gateway_spares_postgresql_and_still_ends_a_holder() {
-    let bed = Bed::on(Arc::new(common::start_server())).await;
-    let gateway = serve(bed.dir.path(), &with_fenced_users(&bed.config_text())).await;
-    let admin = bed.admin().await;
-    let own = "select count(*) from pg_stat_activity where usename = 'fence_gateway'";
-    let count = async || admin.query_one(own, &[]).await.unwrap().get::<_, i64>(0);
+    let fixture = Fixture::alone(Database::Postgres).await;
+    let gateway = serve(fixture.settings().with_server("fenced_users = []")).await;
     // Each session keeps its gateway instance alive.
     let mut sessions = Vec::new();
     for number in 1..=SESSIONS {
         let lock = format!("orders/{number}");
-        sessions.push(bed.holder(gateway.address, &[(&lock, 1)]).await);
-        reload(&gateway, bed.dir.path(), number).await;
+        sessions.push(fixture.holder(gateway.address, &[(&lock, 1)]).await);
+        reload(&fixture, &gateway, number).await;
     }
-    assert_reloads_added_none(count().await);
-    until_idle(2, count).await;
+    refuse_once_idle(&fixture, 2).await;
 
-    let full = "alter role fence_gateway connection limit 0";
-    admin.batch_execute(full).await.unwrap();
-    for sql in ["begin", WRITE] {
-        sessions[0].batch_execute(sql).await.unwrap();
-    }
-    let successor = bed.holder(gateway.address, &[("orders/1", 2)]).await;
-    successor.batch_execute(WRITE).await.unwrap();
-    assert!(sessions[0].batch_execute("commit").await.is_err());
+    sessions[0].run_all(&["begin", WRITE]).await;
+    let mut successor = fixture.holder(gateway.address, &[("orders/1", 2)]).await;
+    successor.run(WRITE).await;
+    sessions[0].refusal("commit").await;
     // A session of a replaced instance is still admitted.
-    let further = common::under(&[("stock/1", 1)], "update stock set n = 1");
-    sessions[1].batch_execute(&further).await.unwrap();
+    let further = crate::common::under(&[("stock/1", 1)], "update stock set n = 1");
+    sessions[1].run(&further).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_gateway_spares_mariadb_and_still_ends_a_holder() {
     let bed = MysqlBed::alone().await;
-    let gateway = serve(bed.dir.path(), &with_fenced_users(&bed.config_text())).await;
-    let mut admin = bed.admin().await;
-    let own = "select count(*) from information_schema.processlist where user = 'fence_gateway'";
+    let gateway = serve(bed.settings().with_server("fenced_users = []")).await;
     let mut sessions = Vec::new();
     for number in 1..=SESSIONS {
-        let mut session = mysql::connect(&bed.url("app", gateway.address)).await;
-        let present = bed.present(&[("orders/1", number)]);
-        mysql::run_all(&mut session, &["begin", &present, WRITE, "commit"]).await;
+        let mut session = bed.log_in("app", gateway.address).await.unwrap();
+        let ticket = bed.tickets(&[("orders/1", number)]);
+        session.transact(&ticket, &[WRITE]).await.unwrap();
         sessions.push(session);
-        reload(&gateway, bed.dir.path(), number).await;
+        reload(&bed, &gateway, number).await;
     }
-    assert_reloads_added_none(mysql::number(&mut admin, own).await);
-    until_idle(IDLE_CONNECTIONS_MAX, async || {
-        mysql::number(&mut admin, own).await
-    })
-    .await;
+    refuse_once_idle(&bed, IDLE_CONNECTIONS_MAX).await;
 
-    let refuse = "alter user fence_gateway@'%' identified by 'rotated'";
-    admin.query_drop(refuse).await.unwrap();
     // The gateway cannot ask this writer to leave, so it needs both connections of its reserve.
     let mut stale = bed.unbound_holder(&[("orders/2", 1)]).await;
     mysql::run_all(&mut stale, &["begin", WRITE]).await;
-    let present = bed.present(&[("orders/2", 2)]);
-    mysql::run_all(&mut sessions[0], &["begin", &present, WRITE, "commit"]).await;
+    let ticket = bed.tickets(&[("orders/2", 2)]);
+    sessions[0].transact(&ticket, &[WRITE]).await.unwrap();
     assert!(mysql::run(&mut stale, "commit").await.is_err());
 }
 

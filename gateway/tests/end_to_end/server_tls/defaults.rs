@@ -7,7 +7,6 @@ use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 
 use lockd_testbed::process::Process;
 use lockd_testbed::{free_ports, pgbouncer, redis::sentinel};
@@ -15,38 +14,41 @@ use mysql_async::prelude::Queryable as _;
 use rustix::process::Signal;
 
 use super::Generations;
-use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::RedisBed;
 use crate::common::{
-    Bed, GatewayProcess, PATIENCE, connect, start_gateway, start_server_with, start_with, until,
+    Database, Fixture, GatewayConfig, GatewayProcess, PATIENCE, mysql, start_gateway, start_with,
+    until,
 };
 
 const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
 const REMOTE: &str = "LOCALHOST";
 const LINES: [&str; 3] = ["ca = \"ca.pem\"", "tls = \"require\"", "tls = \"disable\""];
-const IS_ENCRYPTED: &str = "select ssl from pg_stat_ssl where pid = pg_backend_pid()";
 
 /// A gateway's file, which lacks a line in one section.
 struct Site {
     file: PathBuf,
-    text: String,
+    settings: GatewayConfig,
     section: &'static str,
 }
 
 impl Site {
-    fn new(dir: &Path, certificates: &Generations, section: &'static str, text: String) -> Site {
+    fn new(
+        dir: &Path,
+        certificates: &Generations,
+        section: &'static str,
+        settings: GatewayConfig,
+    ) -> Site {
         fs::copy(&certificates.old.certificate, dir.join("ca.pem")).unwrap();
         Site {
             file: dir.join("gateway.toml"),
-            text,
+            settings,
             section,
         }
     }
 
     fn write(&self, line: &str) {
-        let header = format!("[{}]\n", self.section);
-        let text = self.text.replacen(&header, &format!("{header}{line}\n"), 1);
-        fs::write(&self.file, text).unwrap();
+        let section = format!("[{}]\n{line}", self.section);
+        fs::write(&self.file, self.settings.clone().with(&section).to_string()).unwrap();
     }
 
     fn command(&self, name: &str) -> Command {
@@ -87,51 +89,54 @@ fn failure(code: i32, command: &mut Command) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
-fn remote(text: &str) -> String {
-    text.replace("@127.0.0.1", &format!("@{REMOTE}"))
+fn remote(fixture: &Fixture) -> String {
+    format!("{REMOTE}:{}", fixture.server.port())
 }
 
-async fn postgres_with_tls(certificates: &Generations) -> Bed {
-    let server = start_server_with(|options| {
-        let tls = "ssl = on\nssl_cert_file = 'cert.pem'\nssl_key_file = 'key.pem'";
-        options.settings.push(tls.into());
-        options.files = certificates.for_server();
-    });
-    Bed::on(Arc::new(server)).await
+/// Starts an SQL server with TLS, and prepares the file of a gateway on another machine.
+async fn remote_server(kind: Database, certificates: &Generations) -> (Fixture, Site) {
+    let fixture = certificates.fixture(kind, &[], &[]).await;
+    let settings = fixture.settings_at(remote(&fixture));
+    let site = Site::new(fixture.dir.path(), certificates, kind.scheme(), settings);
+    (fixture, site)
+}
+
+/// Returns whether a gateway's new connection to PostgreSQL is encrypted.
+async fn is_encrypted(fixture: &Fixture, gateway: &GatewayProcess) -> bool {
+    let address = format!("127.0.0.1:{}", gateway.address.port());
+    let sql = "select ssl::int from pg_stat_ssl where pid = pg_backend_pid()";
+    fixture.app(address).await.number(sql).await == 1
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_postgres_is_verified_unless_the_file_asks_for_less() {
     let certificates = Generations::new();
-    let bed = postgres_with_tls(&certificates).await;
-    let text = remote(&bed.config_text());
-    let site = Site::new(bed.dir.path(), &certificates, "postgres", text);
+    let (bed, site) = remote_server(Database::Postgres, &certificates).await;
     site.assert_stops();
-    let is_encrypted = async |gateway: GatewayProcess| -> bool {
-        let app = connect(&bed.url("app", gateway.address)).await;
-        app.query_one(IS_ENCRYPTED, &[]).await.unwrap().get(0)
-    };
     for (line, expected) in LINES.into_iter().zip([true, true, false]) {
-        assert_eq!(is_encrypted(site.serve_with(line)).await, expected);
+        assert_eq!(is_encrypted(&bed, &site.serve_with(line)).await, expected);
     }
     site.write("");
     let mut serve = site.command("serve");
     serve.env("SSL_CERT_FILE", &certificates.old.certificate);
-    assert!(is_encrypted(start_with(serve)).await);
+    assert!(is_encrypted(&bed, &start_with(serve)).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_remote_pooler_is_verified_although_a_gateway_can_start_without_it() {
-    let (certificates, bed) = (Generations::new(), Bed::new().await);
-    let mut files = certificates.for_server();
-    files.push(("users", b"\"app\" \"\"\n".to_vec()));
+    let (certificates, bed) = (Generations::new(), Fixture::new(Database::Postgres).await);
+    let files = [
+        ("cert.pem", fs::read(&certificates.old.certificate).unwrap()),
+        ("key.pem", fs::read(&certificates.old.key).unwrap()),
+        ("users", b"\"app\" \"\"\n".to_vec()),
+    ];
     let tls = "client_tls_sslmode = require\nclient_tls_cert_file = cert.pem\n\
                client_tls_key_file = key.pem\n";
     let site_at = |port: u16| {
-        let text = bed.config_text();
-        let text = text.replacen("[postgres]", "[postgres]\nmode = 'transaction'", 1);
-        let text = format!("{text}[postgres.pooler]\nhost = '{REMOTE}'\nport = {port}\n");
-        Site::new(bed.dir.path(), &certificates, "postgres.pooler", text)
+        let lines =
+            format!("mode = 'transaction'\npooler = {{ host = '{REMOTE}', port = {port} }}");
+        let settings = bed.settings().with_server(&lines);
+        Site::new(bed.dir.path(), &certificates, "postgres.pooler", settings)
     };
     for (settings, line) in [(tls, LINES[0]), ("", LINES[2])] {
         let settings = format!("auth_type = trust\nauth_file = users\n{settings}");
@@ -139,8 +144,7 @@ async fn a_remote_pooler_is_verified_although_a_gateway_can_start_without_it() {
         let site = site_at(pooler.port());
         site.assert_stops();
         let gateway = site.serve_with(line);
-        let app = connect(&bed.url("app", gateway.address)).await;
-        app.batch_execute("select").await.unwrap();
+        bed.app(gateway.address).await.run("select").await;
     }
     site_at(free_ports(1).unwrap()[0]).serve_with("");
 }
@@ -148,11 +152,7 @@ async fn a_remote_pooler_is_verified_although_a_gateway_can_start_without_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_mysql_is_verified_also_by_dev() {
     let certificates = Generations::new();
-    let flags = ["--ssl-cert={dir}/cert.pem", "--ssl-key={dir}/key.pem"];
-    let server = mysql::start_server_with(&flags, &certificates.for_server());
-    let bed = MysqlBed::on(Arc::new(server)).await;
-    let text = remote(&bed.config_text());
-    let site = Site::new(bed.dir.path(), &certificates, "mysql", text);
+    let (bed, site) = remote_server(Database::Mysql, &certificates).await;
     site.assert_stops();
     let gateway = site.serve_with(LINES[0]);
     let mut app = mysql::connect(&bed.url("app", gateway.address)).await;
@@ -160,7 +160,7 @@ async fn remote_mysql_is_verified_also_by_dev() {
     let (_, cipher): (String, String) = cipher.await.unwrap().unwrap();
     assert_ne!(cipher, "");
 
-    let url = remote(&bed.server.url("root", ""));
+    let url = format!("mysql://root@{}/", remote(&bed));
     let dev = ["dev", "--listen=127.0.0.1:0", "--mysql", &url];
     let said = failure(3, Command::new(GATEWAY).args(dev));
     assert!(said.contains("?require_ssl=false"), "{said}");
@@ -187,15 +187,15 @@ async fn remote_redis_nodes_and_sentinels_are_verified() {
         ports[0]
     );
     let sentinel = sentinel::start(&bed.server, 2, &settings).unwrap();
-    let plain = format!("host = \"127.0.0.1\"\nport = {}", bed.server.port());
+    let nowhere = bed.settings().without("redis.host").without("redis.port");
     for servers in [
         format!("host = '{REMOTE}:{}'", ports[0]),
         format!("sentinels = ['{REMOTE}:{}']\nmaster = 'far'", ports[1]),
         // This Sentinel is local, and names a remote node.
         format!("sentinels = ['{}']\nmaster = 'far'", sentinel.address()),
     ] {
-        let text = bed.config_text().replace(&plain, &servers);
-        let site = Site::new(bed.dir.path(), &certificates, "redis", text);
+        let settings = nowhere.clone().with_server(&servers);
+        let site = Site::new(bed.dir.path(), &certificates, "redis", settings);
         site.assert_stops();
         let gateway = site.serve_with(LINES[0]);
         let mut app = bed.app(gateway.address).await;
@@ -206,9 +206,7 @@ async fn remote_redis_nodes_and_sentinels_are_verified() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rule_on_required_follows_the_real_address() {
     let certificates = Generations::new();
-    let bed = postgres_with_tls(&certificates).await;
-    let text = remote(&bed.config_text());
-    let mut site = Site::new(bed.dir.path(), &certificates, "postgres", text.clone());
+    let (bed, mut site) = remote_server(Database::Postgres, &certificates).await;
     let assert_stops = |command: &mut Command| {
         let said = failure(2, command);
         assert!(said.contains("[tls]\nrequired = false"), "{said}");
@@ -222,13 +220,13 @@ async fn the_rule_on_required_follows_the_real_address() {
     inheriting.args(["-c", script, "sh", GATEWAY, "serve", "--config"]);
     assert_stops(inheriting.arg(&site.file).stdin(socket));
 
-    let exposed = text.replace("127.0.0.1:0", "0.0.0.0:0");
-    site.text.clone_from(&exposed);
+    let local = site.settings.clone();
+    site.settings = local.clone().set("listen", "0.0.0.0:0");
     site.write(LINES[0]);
     for name in ["install", "serve", "check"] {
         assert_stops(&mut site.command(name));
     }
-    let url = bed.server.url("postgres", &bed.database);
+    let url = bed.admin_url();
     let dev = ["dev", "--listen=0.0.0.0:0", "--postgres", &url];
     let said = failure(2, Command::new(GATEWAY).args(dev));
     assert!(said.contains("?sslmode=disable"), "{said}");
@@ -238,23 +236,18 @@ async fn the_rule_on_required_follows_the_real_address() {
     let (mut serve, log) = (site.command("serve"), bed.dir.path().join("log"));
     serve.stderr(fs::File::create(&log).unwrap());
     let gateway = start_with(serve);
-    let address = format!("127.0.0.1:{}", gateway.address.port());
-    let is_encrypted = async || -> bool {
-        let app = connect(&bed.url("app", &address)).await;
-        app.query_one(IS_ENCRYPTED, &[]).await.unwrap().get(0)
-    };
-    let stated = format!("{exposed}[tls]\nrequired = false");
-    for (text, line, error) in [
-        (text, LINES[0], "tls.required"),
+    let stated = site.settings.clone().with("tls.required = false");
+    for (settings, line, error) in [
+        (local, LINES[0], "tls.required"),
         (stated, "", "cannot verify the server"),
     ] {
-        site.text = text;
+        site.settings = settings;
         site.write(line);
         gateway.signal(Signal::HUP);
         until(async || fs::read_to_string(&log).unwrap().contains(error)).await;
-        assert!(!is_encrypted().await);
+        assert!(!is_encrypted(&bed, &gateway).await);
     }
     site.write(LINES[0]);
     gateway.signal(Signal::HUP);
-    until(is_encrypted).await;
+    until(async || is_encrypted(&bed, &gateway).await).await;
 }

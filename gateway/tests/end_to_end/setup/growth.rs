@@ -7,9 +7,9 @@ use std::os::unix::fs::symlink;
 use lockd_server::dev::DevCell;
 use lockd_testbed::free_ports;
 
-use super::site::{Kind, Machine, PREPARED, Site};
+use super::site::{Machine, PREPARED, Site};
 use super::{assert_says, last_line};
-use crate::common::{self, GatewayProcess};
+use crate::common::{self, Database, GatewayConfig, GatewayProcess};
 
 const CONFIG: &str = "--config=etc/lockd/gateway.toml";
 
@@ -25,7 +25,7 @@ pub(super) fn a_machine_is_maintained_and_grows(mut site: Site) {
     assert_eq!(dumps, site.kind.choose(1, 0));
     a_gateway_keeps_its_ports(&site, &machine, &ports[1]);
     a_listener_without_a_status_draws_a_warning(&site, &machine, &ports[0]);
-    only_an_unassigned_address_is_worth_a_restart(&site, &machine, &ports[..2]);
+    only_an_unassigned_address_is_worth_a_restart(&site, &machine);
 
     let gateway = machine.serve();
     let (guard, mut job) = site.start_job(&gateway);
@@ -39,7 +39,7 @@ pub(super) fn a_machine_is_maintained_and_grows(mut site: Site) {
     let calls = machine.add_systemd();
     a_further_database_gets_its_own_gateway(&site, &machine, &ports[2..]);
     machine.activate(&gateway);
-    a_change_that_no_reload_applies_fails_each_time(&site, &machine, &ports[0]);
+    a_change_that_no_reload_applies_fails_each_time(&site, &machine);
     assert_eq!(
         fs::read_to_string(calls).unwrap(),
         "enable --now lockd-gateway@crm\n".to_owned()
@@ -82,11 +82,12 @@ fn a_listener_without_a_status_draws_a_warning(site: &Site, machine: &Machine, p
     assert_says(&machine.run(0, &["check", CONFIG]), "an outdated gateway");
 }
 
-fn only_an_unassigned_address_is_worth_a_restart(site: &Site, machine: &Machine, ports: &[String]) {
-    for own in ports.iter().map(|port| format!("127.0.0.1:{port}")) {
+fn only_an_unassigned_address_is_worth_a_restart(site: &Site, machine: &Machine) {
+    let settings = GatewayConfig::parse(&machine.config()).with("tls.required = false");
+    for key in ["listen", "metrics"] {
         // The first address is reserved for documentation.
         for (address, code) in [("192.0.2.200:0", 3), (&site.server.address(), 2)] {
-            let changed = machine.config().replace(&own, address) + "[tls]\nrequired = false";
+            let changed = settings.clone().set(key, address).to_string();
             fs::write(machine.file("late.toml"), changed).unwrap();
             let said = machine.run(code, &["serve", "--config=etc/lockd/late.toml"]);
             assert_says(&said, "cannot listen on");
@@ -100,8 +101,10 @@ fn a_further_database_gets_its_own_gateway(site: &Site, machine: &Machine, ports
             .choose("create database crm owner boss", "create database crm"),
     );
     match site.kind {
-        Kind::Postgres => site.admit("hostssl crm boss,job,+fence_gateways_crm all scram-sha-256"),
-        Kind::Mysql => drop(site.sql("grant select on crm.* to job")),
+        Database::Postgres => {
+            site.admit("hostssl crm boss,job,+fence_gateways_crm all scram-sha-256")
+        }
+        _ => drop(site.sql("grant select on crm.* to job")),
     }
     let (url, before) = (site.admin_url().replace("/shop", "/crm"), machine.files());
     let other_kind = site
@@ -144,9 +147,11 @@ fn a_further_database_gets_its_own_gateway(site: &Site, machine: &Machine, ports
     machine.run(0, &["check", CONFIG]);
 }
 
-fn a_change_that_no_reload_applies_fails_each_time(site: &Site, machine: &Machine, port: &str) {
+fn a_change_that_no_reload_applies_fails_each_time(site: &Site, machine: &Machine) {
     let (file, plain) = (machine.file("gateway.toml"), machine.config());
-    fs::write(&file, plain.replace(&format!(":{port}\""), ":0\"")).unwrap();
+    GatewayConfig::parse(&plain)
+        .set("listen", "127.0.0.1:0")
+        .write(machine.file(""));
     for _ in 0..2 {
         let said = setup(machine, 1, &site.admin_url(), &[]);
         assert_says(&said, "a change of listen");
@@ -166,7 +171,7 @@ fn a_moved_database_is_served_after_its_new_authority_is_copied(
         site.kind
             .choose("alter role boss superuser", "grant all on *.* to boss"),
     );
-    if site.kind == Kind::Postgres {
+    if site.kind == Database::Postgres {
         site.admit("hostssl shop +fence_gateways_shop all scram-sha-256");
     }
     let (url, address) = (site.admin_url(), site.server.address());
@@ -202,12 +207,12 @@ fn only_a_cell_that_answers_can_fail_the_identity(site: &mut Site, machine: &Mac
 
     machine.run(0, &["uninstall", CONFIG, "--admin", &url]);
     for name in ["cert.pem", "key.pem"] {
-        let foreign = site.cell.gateway_config().with_file_name(name);
+        let foreign = site.cell.nodes.gateway_config().with_file_name(name);
         fs::copy(foreign, identity.join(name)).unwrap();
     }
     assert_says(&setup(machine, 3, &url, &[]), "does not accept");
 
-    (0..site.cell.len()).for_each(|node| site.cell.stop_node(node));
+    (0..site.cell.nodes.len()).for_each(|node| site.cell.nodes.stop_node(node));
     assert_says(&site.machine(2).setup(0, &[]), "warning: cannot test");
 }
 

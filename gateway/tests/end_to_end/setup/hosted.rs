@@ -4,8 +4,9 @@ use std::fs;
 
 use lockd_testbed::free_ports;
 
-use super::site::{ADMIN_PASSWORD, Kind, Machine, Site};
+use super::site::{ADMIN_PASSWORD, Machine, Site};
 use super::{assert_says, last_line};
+use crate::common::Database;
 
 const DATABASE_PAGE: &str = include_str!("../../../../docs/operate/database.md");
 
@@ -34,7 +35,7 @@ fn a_master_user_checks_and_fences_a_user_in_postgres() {
 
 #[test]
 fn an_administrator_checks_and_fences_a_user_in_mysql() {
-    let site = Site::new(Kind::Mysql);
+    let site = Site::new(Database::Mysql);
     let bare = bare_machine(&site);
     for start in ["grant process, connection", "set global log_bin_trust"] {
         let said = bare.setup(1, &["--check"]);
@@ -67,7 +68,7 @@ fn a_master_user_creates_the_manuals_administrator_and_is_referred_to_it() {
 
 /// Returns a site whose `boss` has the rights of a master user in RDS.
 fn hosted_postgres() -> Site {
-    let site = Site::new(Kind::Postgres);
+    let site = Site::new(Database::Postgres);
     site.sql(
         "revoke pg_read_all_stats from boss; grant pg_monitor to boss with admin option;
          alter database shop owner to boss",
@@ -99,7 +100,7 @@ fn a_check_changes_nothing(site: &Site, bare: &Machine) {
         ("", "own name"),
         ("lk~1~nightly~job", "own name"),
         ("boss", "the administrator of --admin"),
-        (site.kind.choose("postgres", "root"), "a superuser"),
+        (site.kind.superuser(), "a superuser"),
         ("fence_gateway_1_0123abcd", "belongs to the gateway"),
     ] {
         let flags = ["--check", "--fenced-user=job", "--fenced-user", user];

@@ -5,63 +5,35 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
-use lockd_client::{Cells, Client, LockGuard};
-use lockd_server::dev::DevCell;
+use lockd_client::LockGuard;
 use lockd_testbed::Server;
-use mysql_async::prelude::Queryable as _;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use tokio_postgres::SimpleQueryMessage;
 
-use crate::common::mysql::{self, is_mysql};
-use crate::common::{self, GatewayProcess, PATIENCE};
+use crate::common::mysql::is_mysql;
+use crate::common::{self, Connection, Database, GatewayProcess, LiveCell};
 
 pub(super) const PREPARED: &str = "--backups-prepared";
 pub(super) const ADMIN_PASSWORD: &str = "Secret-of-boss-1";
 
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Kind {
-    Postgres,
-    Mysql,
-}
-
-impl Kind {
-    pub(super) fn choose<T>(self, postgres: T, mysql: T) -> T {
-        match self {
-            Kind::Postgres => postgres,
-            Kind::Mysql => mysql,
-        }
-    }
-}
-
 pub(super) struct Site {
-    pub(super) kind: Kind,
+    pub(super) kind: Database,
     pub(super) server: Server,
-    client: Client,
+    pub(super) cell: LiveCell,
     runtime: Runtime,
-    pub(super) cell: DevCell,
     certificates: TempDir,
-}
-
-pub(super) enum Connection {
-    Postgres(tokio_postgres::Client),
-    Mysql(mysql_async::Conn),
 }
 
 impl Site {
     /// Starts the servers. The administrator `boss` lacks some rights, and PostgreSQL admits no
     /// gateway.
-    pub(super) fn new(kind: Kind) -> Site {
+    pub(super) fn new(kind: Database) -> Site {
         let (certificates, runtime) = (TempDir::new().unwrap(), Runtime::new().unwrap());
-        let cell = lockd_testbed::cell::in_process(None).unwrap();
-        let client = Client::builder().cells(Cells::load(cell.client_config()).unwrap());
-        let client = client.ttl(PATIENCE).connect_timeout(PATIENCE);
         let site = Site {
             kind,
             server: start_server(kind, &certificates),
-            client: runtime.block_on(client.connect()).unwrap(),
+            cell: runtime.block_on(LiveCell::start()),
             runtime,
-            cell,
             certificates,
         };
         site.fill();
@@ -94,7 +66,7 @@ impl Site {
             admin_url: self.admin_url(),
         };
         fs::create_dir_all(machine.file(&format!("node-{node}"))).unwrap();
-        let identity = self.cell.gateway_config().with_file_name("");
+        let identity = self.cell.nodes.gateway_config().with_file_name("");
         symlink(identity, machine.file("gateway")).unwrap();
         fs::copy(self.authority(), machine.root.path().join("ca.pem")).unwrap();
         machine
@@ -116,12 +88,10 @@ impl Site {
     /// Logs in to a database under a lock, and returns the port of the server that answers.
     pub(super) fn port_behind(&self, gateway: &GatewayProcess, database: &str) -> String {
         let (guard, mut job) = self.start_job_in(gateway, database, database);
-        let port = self.query(
-            &mut job,
-            self.kind.choose("show port", "select concat(@@port)"),
-        );
+        let sql = self.kind.choose("show port", "select @@port");
+        let port = self.runtime.block_on(job.run(sql)).concat();
         self.release(guard);
-        port.unwrap().concat()
+        port
     }
 
     /// Starts a further server with the same users and database, and returns the previous one.
@@ -170,11 +140,7 @@ impl Site {
         database: &str,
         name: &str,
     ) -> (LockGuard, Connection) {
-        let guard = self.runtime.block_on(async {
-            let lock = self.client.lock(name);
-            lock.acquire().await.unwrap()
-        });
-        let user = common::login(&[(name, guard.token().0)], "job");
+        let (guard, user) = self.runtime.block_on(self.cell.acquire_as(name, "job"));
         let url = self.url_through(gateway, &format!("{user}:job"), database);
         (guard, self.connect(&url))
     }
@@ -182,28 +148,16 @@ impl Site {
     /// Returns the error of a login without a lock.
     pub(super) fn refused_login(&self, gateway: &GatewayProcess, account: &str) -> String {
         let url = self.url_through(gateway, account, "shop");
-        let error = self.runtime.block_on(async {
-            match self.kind {
-                Kind::Postgres => {
-                    let connected = tokio_postgres::connect(&url, tokio_postgres::NoTls).await;
-                    connected.err().map(|error| format!("{error:?}"))
-                }
-                Kind::Mysql => {
-                    let connected = mysql_async::Conn::from_url(url).await;
-                    connected.err().map(|error| error.to_string())
-                }
-            }
-        });
-        error.expect("the login has succeeded")
+        let login = self.runtime.block_on(Connection::open(&url));
+        login.err().expect("the login has succeeded").to_string()
     }
 
     fn url_through(&self, gateway: &GatewayProcess, account: &str, database: &str) -> String {
         let place = format!("{account}@{}/{database}", gateway.address);
         let unverified = "require_ssl=true&verify_ca=false&verify_identity=false";
         match self.kind {
-            Kind::Postgres => format!("postgres://{place}"),
-            Kind::Mysql if is_mysql() => format!("mysql://{place}?{unverified}"),
-            Kind::Mysql => format!("mysql://{place}"),
+            Database::Mysql if is_mysql() => format!("mysql://{place}?{unverified}"),
+            kind => format!("{}://{place}", kind.scheme()),
         }
     }
 
@@ -213,61 +167,27 @@ impl Site {
 
     /// Returns whether a job's write succeeds.
     pub(super) fn write(&self, job: &mut Connection) -> bool {
-        self.query(job, "insert into orders values (1)").is_ok()
+        let write = job.try_run("insert into orders values (1)");
+        self.runtime.block_on(write).is_ok()
     }
 
     fn sql_in(&self, database: &str, sql: &str) -> Vec<String> {
-        let url = self
-            .server
-            .url(self.kind.choose("postgres", "root"), database);
-        self.query(&mut self.connect(&url), sql).expect(sql)
+        let mut admin = self.connect(&self.server.url(self.kind.superuser(), database));
+        self.runtime.block_on(admin.run(sql))
     }
 
     fn connect(&self, url: &str) -> Connection {
-        match self.kind {
-            Kind::Postgres => Connection::Postgres(self.runtime.block_on(common::connect(url))),
-            Kind::Mysql => Connection::Mysql(self.runtime.block_on(mysql::connect(url))),
-        }
-    }
-
-    fn query(&self, connection: &mut Connection, sql: &str) -> Result<Vec<String>, String> {
-        let first = |message: &SimpleQueryMessage| match message {
-            SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
-            _ => None,
-        };
-        match connection {
-            Connection::Postgres(client) => {
-                let answer = self.runtime.block_on(client.simple_query(sql));
-                let answer = answer.map_err(|error| format!("{error:?}"))?;
-                Ok(answer.iter().filter_map(first).collect())
-            }
-            Connection::Mysql(conn) => {
-                let answer = self.runtime.block_on(conn.query(sql));
-                answer.map_err(|error| error.to_string())
-            }
-        }
+        self.runtime.block_on(Connection::open(url)).unwrap()
     }
 }
 
-fn start_server(kind: Kind, directory: &TempDir) -> Server {
-    let made = common::certificate(directory.path());
-    let files = [("server.crt", made.certificate), ("server.key", made.key)];
-    let files = files.map(|(name, file)| (name, fs::read(file).unwrap()));
-    match kind {
-        Kind::Postgres => common::start_server_with(|options| {
-            options.settings.push("ssl = on".into());
-            options.files = files.into();
-            options.access = vec![
-                "host all postgres all trust".into(),
-                "hostssl shop boss,job all scram-sha-256".into(),
-                "host all all all reject".into(),
-            ];
-        }),
-        Kind::Mysql => {
-            let flags = ["--ssl-cert={dir}/server.crt", "--ssl-key={dir}/server.key"];
-            mysql::start_server_with(&flags, &files)
-        }
-    }
+fn start_server(kind: Database, directory: &TempDir) -> Server {
+    let access = [
+        "host all postgres all trust",
+        "hostssl shop boss,job all scram-sha-256",
+        "host all all all reject",
+    ];
+    common::start_tls_server(kind, &common::certificate(directory.path()), &[], &access)
 }
 
 pub(super) struct Machine {

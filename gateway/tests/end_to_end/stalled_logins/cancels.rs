@@ -1,7 +1,6 @@
 //! A cancel request outwaits a stalled PostgreSQL, and never cancels a later statement.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use gateway::limits::UPSTREAM_CONNECT_TIMEOUT;
 use lockd_testbed::Frozen;
@@ -11,31 +10,21 @@ use tokio_postgres::Client;
 
 use crate::common::raw::{Raw, query};
 use crate::common::stall::Stall;
-use crate::common::{Bed, GatewayProcess, certificate, start_gateway, start_server_with, until};
+use crate::common::{
+    Bed, Database, GatewayProcess, certificate, start_gateway, start_tls_server, until,
+};
 
 const BLOCKED: &str = "select pg_advisory_xact_lock(1)";
 
 async fn bed_with_tls() -> Bed {
     let dir = tempfile::tempdir().unwrap();
-    let made = certificate(dir.path());
-    let files = [("server.crt", made.certificate), ("server.key", made.key)];
-    let server = start_server_with(|options| {
-        options.settings.push("ssl = on".into());
-        options.files = files
-            .map(|(name, it)| (name, std::fs::read(it).unwrap()))
-            .into();
-    });
-    Bed::on(Arc::new(server)).await
+    let server = start_tls_server(Database::Postgres, &certificate(dir.path()), &[], &[]);
+    Bed::on(server.into()).await
 }
 
-fn serve(bed: &Bed, server: &str, tls: &str) -> GatewayProcess {
-    let text = bed
-        .config_text()
-        .replace(&bed.server.address(), server)
-        .replace("[postgres]\n", &format!("[postgres]\ntls = '{tls}'\n"));
-    let file = bed.dir.path().join("gateway.toml");
-    std::fs::write(&file, text).unwrap();
-    start_gateway(&file)
+fn serve(bed: &Bed, server: SocketAddr, tls: &str) -> GatewayProcess {
+    let settings = bed.settings_at(server).set("postgres.tls", tls);
+    start_gateway(&settings.write(&bed.dir))
 }
 
 /// Opens a session whose statement waits for the administrator's advisory lock.
@@ -63,7 +52,7 @@ async fn cancel(session: &Raw, gateway: SocketAddr) {
 #[tokio::test]
 async fn a_cancel_request_outlasts_its_client_and_a_stalled_tls_handshake() {
     let bed = bed_with_tls().await;
-    let gateway = serve(&bed, &bed.server.address(), "require");
+    let gateway = serve(&bed, bed.server_address(), "require");
     let admin = bed.admin().await;
     let mut own = blocked(&bed, &admin, &gateway).await;
     // A direct session stands for that of another gateway.
@@ -85,11 +74,11 @@ async fn a_cancel_request_outlasts_its_client_and_a_stalled_tls_handshake() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_cancel_request_spares_the_next_statement() {
     let bed = bed_with_tls().await;
-    let (admin, server) = (bed.admin().await, bed.server.address().parse().unwrap());
+    let (admin, server) = (bed.admin().await, bed.server_address());
     // Delay the request for TLS, and without TLS the cancel request itself.
     for (tls, first_bytes) in [("require", "\0\0\0\x08\x04"), ("disable", "\0\0\0\x10\x04")] {
         let stall = Stall::start(server).await;
-        let gateway = serve(&bed, &stall.address.to_string(), tls);
+        let gateway = serve(&bed, stall.address, tls);
         let mut session = blocked(&bed, &admin, &gateway).await;
         stall.hold(first_bytes);
         cancel(&session, gateway.address).await;

@@ -4,7 +4,7 @@
 //! off. So the cell has one node, which does not listen at its advertised address.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -22,7 +22,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio_postgres::Client;
 
-use crate::common::{Bed, GatewayProcess, PATIENCE, start_gateway, until};
+use crate::common::{Bed, PATIENCE, Watched, until};
 
 pub(super) const TTL: Duration = Duration::from_secs(8);
 
@@ -52,7 +52,7 @@ pub(super) enum Fault {
 pub(super) struct Machine {
     pub(super) name: String,
     once: Process,
-    gateway: GatewayProcess,
+    gateway: Watched,
     line: Arc<Line>,
     _forwarders: [Forwarder; 2],
     /// The stopped processes: `lockd once`, its keeper, the job's, and the gateway.
@@ -148,20 +148,14 @@ impl Site {
             let started = Forwarder::start(free_address()?, vec![server], Arc::clone(&line));
             started.await
         };
-        let server = SocketAddr::from((Ipv4Addr::LOCALHOST, self.bed.server.port()));
         let to_cell = forward(self.node).await.unwrap();
-        let to_database = forward(server).await.unwrap();
+        let to_database = forward(self.bed.server_address()).await.unwrap();
 
         let identity = self.route(&self.cell.gateway_config(), &name, to_cell.address);
         // The guard rules are for other tables, but they restrict logins to listed users.
-        let text = self.bed.config_text();
-        let text = text.replacen("[[guard]]", "fenced_users = [\"app\"]\n[[guard]]", 1);
-        assert!(text.contains(&server.to_string()), "{text}");
-        let text = text.replace(&server.to_string(), &to_database.address.to_string());
-        let config = self.bed.dir.path().join(format!("{name}.toml"));
-        let text = text.replace("client.toml", identity.to_str().unwrap());
-        fs::write(&config, text).unwrap();
-        let gateway = start_gateway(&config);
+        let settings = self.bed.settings_at(to_database.address);
+        let settings = settings.with_server("fenced_users = ['app']");
+        let gateway = Watched::start(settings.with_cell(&identity)).await;
         until(async || is_ready(gateway.address).await).await;
 
         let identity = self.route(&self.cell.client_config(), &name, to_cell.address);

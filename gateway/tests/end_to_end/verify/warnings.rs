@@ -8,9 +8,9 @@ use lockd_testbed::{Server, cell, manual, mariadb, postgres};
 use tempfile::TempDir;
 
 use super::{PASSED, shell};
-use crate::common::mysql::is_mysql;
 use crate::common::production::retry;
-use crate::common::{GatewayProcess, start_gateway};
+use crate::common::{Database, GatewayProcess, start_gateway};
+use crate::server_tls::reload_tls;
 
 const PAGE: &str = include_str!("../../../../docs/operate/monitoring.md");
 const CONFIG: &str = "etc/lockd/gateway.toml";
@@ -30,7 +30,7 @@ const CERTIFICATES: &str = "
 
 #[test]
 fn later_failures_are_announced_in_postgresql() {
-    let mut site = Site::new(true);
+    let mut site = Site::new(Database::Postgres);
     let gateway = site.a_healthy_machine_is_silent();
     site.a_missing_node_is_named_and_stops_no_run(&gateway);
     site.certificates_in_use_are_announced(&gateway);
@@ -41,7 +41,7 @@ fn later_failures_are_announced_in_postgresql() {
 
 #[test]
 fn later_failures_are_announced_in_mariadb_and_in_mysql() {
-    let site = Site::new(false);
+    let site = Site::new(Database::Mysql);
     let gateway = site.a_healthy_machine_is_silent();
     // A server blocks a host that abandons too many logins.
     let aborted = || site.sql("show global status like 'Aborted_connects'");
@@ -54,14 +54,14 @@ fn later_failures_are_announced_in_mariadb_and_in_mysql() {
 
 /// A cell, a server that demands TLS, and a machine whose root is `home`.
 struct Site {
-    is_postgres: bool,
+    kind: Database,
     server: Server,
     cell: DevCell,
     home: TempDir,
 }
 
 impl Site {
-    fn new(is_postgres: bool) -> Site {
+    fn new(kind: Database) -> Site {
         let home = TempDir::new().unwrap();
         shell(home.path(), CERTIFICATES);
         let files = [
@@ -70,8 +70,8 @@ impl Site {
             ("ca.crt", "ca-3650.pem"),
         ];
         let files = files.map(|(name, it)| (name, fs::read(home.path().join(it)).unwrap()));
-        let server = match is_postgres {
-            true => postgres::start(&postgres::Options {
+        let server = match kind {
+            Database::Postgres => postgres::start(&postgres::Options {
                 settings: vec!["ssl = on".into()],
                 files: files.into(),
                 access: vec![
@@ -81,7 +81,7 @@ impl Site {
                 ],
                 ..postgres::Options::default()
             }),
-            false => {
+            _ => {
                 let flags = [
                     "--ssl-cert={dir}/server.crt",
                     "--ssl-key={dir}/server.key",
@@ -91,13 +91,13 @@ impl Site {
             }
         };
         let site = Site {
-            is_postgres,
+            kind,
             server: server.unwrap(),
             cell: cell::in_process(Some(home.path().join("cell"))).unwrap(),
             home,
         };
         site.sql("create database shop");
-        site.sql(site.choose(
+        site.sql(kind.choose(
             "create user app password 'pw'",
             "create user app@localhost identified by 'pw' require ssl;
              grant select on shop.* to app@localhost; set global require_secure_transport = on",
@@ -154,17 +154,13 @@ impl Site {
         self.run(&format!("cp ca-2.pem {BUNDLE}"));
         self.await_cron(&format!("\"CN=authority\" {of_server}"));
 
-        let file = self.choose("data/server.crt", "server.crt");
+        let file = self.kind.choose("data/server.crt", "server.crt");
         let file = self.server.directory().join(file);
         self.run(&format!(
             "cp bundle.pem {BUNDLE}; cp db-2.pem {}",
             file.display()
         ));
-        self.sql(match self.is_postgres {
-            true => "select pg_reload_conf()",
-            false if is_mysql() => "alter instance reload tls",
-            false => "flush ssl",
-        });
+        self.sql(reload_tls(self.kind));
         self.await_cron(&format!("\"CN=database\" {of_server}"));
         assert_says(&self.check_edited(""), "exit 0");
         let unverified = self.check_edited("s/verify-full/require/");
@@ -185,7 +181,7 @@ impl Site {
             "echo \"{tls}\" | cat {CONFIG} - >etc/lockd/tls.toml"
         ));
         let encrypting = start_gateway(&self.home.path().join("etc/lockd/tls.toml"));
-        let query = self.choose(
+        let query = self.kind.choose(
             "?sslmode=verify-full&sslrootcert=ca-2.pem&channel_binding=disable",
             "?ssl-mode=VERIFY_IDENTITY&ssl-ca=ca-2.pem",
         );
@@ -233,7 +229,7 @@ impl Site {
 
     /// Returns the output of a verification that passes. An election can disturb an attempt.
     fn verify(&self, gateway: &GatewayProcess, query: &str) -> String {
-        let (scheme, address) = (self.choose("postgres", "mysql"), gateway.address);
+        let (scheme, address) = (self.kind.scheme(), gateway.address);
         let script = format!(
             "URL='{scheme}://app:pw@{address}/shop{query}' \
              gateway verify --login URL --config etc/lockd-client/client.toml; echo exit $?"
@@ -268,16 +264,13 @@ impl Site {
     }
 
     fn admin(&self) -> String {
-        self.server.url(self.choose("postgres", "root:"), "shop")
+        self.server
+            .url(self.kind.choose("postgres", "root:"), "shop")
     }
 
     fn sql(&self, sql: &str) -> String {
-        let client = super::sql_client(self.choose("postgres", "mysql"), &self.server);
+        let client = super::sql_client(self.kind, &self.server);
         self.run(&format!("{client} \"{sql}\""))
-    }
-
-    fn choose<T>(&self, postgres: T, mysql: T) -> T {
-        if self.is_postgres { postgres } else { mysql }
     }
 
     #[track_caller]
