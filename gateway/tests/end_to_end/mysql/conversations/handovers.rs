@@ -39,7 +39,7 @@ async fn random_conversations_keep_the_promise_at_a_handover() {
     // Without a binary log, the server reports fewer transactions as open.
     let server = start_server(&["--max-connections=400", "--skip-log-bin"]);
     let bed = MysqlBed::on(Arc::new(server)).await;
-    let site = Rc::new(Site {
+    let shared = Rc::new(Shared {
         gateways: gateways(&bed).await,
         bed,
         runs: Cell::new(0),
@@ -48,13 +48,13 @@ async fn random_conversations_keep_the_promise_at_a_handover() {
     });
     let (mut workers, local) = (JoinSet::new(), LocalSet::new());
     for table in 0..CONVERSATIONS_AT_ONCE {
-        workers.spawn_local_on(Box::pin(Worker::work(site.clone(), table)), &local);
+        workers.spawn_local_on(Box::pin(Worker::work(shared.clone(), table)), &local);
     }
     let mut worker = local.run_until(workers.join_all()).await.pop().unwrap();
     let mut failures = Vec::new();
     // A successor rightly ends even an idle connection if its gateway stalls for a second, as it
     // may on a busy machine. So that fault counts only if it recurs.
-    for failure in site.failures.take() {
+    for failure in shared.failures.take() {
         match failure.faults[..] {
             [Fault::Ended { .. }] => failures.extend(worker.converse(failure.seed).await),
             _ => failures.push(failure),
@@ -65,7 +65,7 @@ async fn random_conversations_keep_the_promise_at_a_handover() {
 }
 
 /// The parts that all conversations share.
-struct Site {
+struct Shared {
     bed: MysqlBed,
     gateways: [Running; 2],
     /// The number of conversations that have begun, which makes their locks and rows unique.
@@ -153,7 +153,7 @@ impl Handover {
 
 /// Runs one conversation after another on its table.
 struct Worker {
-    site: Rc<Site>,
+    shared: Rc<Shared>,
     table: usize,
     /// A direct connection, which holds the gates.
     admin: Conn,
@@ -162,31 +162,31 @@ struct Worker {
 }
 
 impl Worker {
-    async fn work(site: Rc<Site>, table: usize) -> Worker {
-        let (bed, [first, second]) = (&site.bed, &site.gateways);
+    async fn work(shared: Rc<Shared>, table: usize) -> Worker {
+        let (bed, [first, second]) = (&shared.bed, &shared.gateways);
         let mut worker = Worker {
             admin: bed.admin().await,
             successors: [bed.app(first).await, bed.app(second).await],
-            site: site.clone(),
+            shared: shared.clone(),
             table,
         };
         for sql in statements::schema(table) {
             run_all(&mut worker.admin, &[&sql]).await;
         }
-        while site.failures.borrow().len() < FAULTS_MAX {
-            let Some(seed) = site.seeds.borrow_mut().next() else {
+        while shared.failures.borrow().len() < FAULTS_MAX {
+            let Some(seed) = shared.seeds.borrow_mut().next() else {
                 break;
             };
             let failure = worker.converse(seed).await;
-            site.failures.borrow_mut().extend(failure);
+            shared.failures.borrow_mut().extend(failure);
         }
         worker
     }
 
     async fn converse(&mut self, seed: u64) -> Option<Failure> {
-        let site = self.site.clone();
-        let run = site.runs.replace(site.runs.get() + 1);
-        let ticket = |lock, token| site.bed.tickets(&[(&format!("{run}/{lock}"), token)]);
+        let shared = self.shared.clone();
+        let run = shared.runs.replace(shared.runs.get() + 1);
+        let ticket = |lock, token| shared.bed.tickets(&[(&format!("{run}/{lock}"), token)]);
         let mut dice = StdRng::seed_from_u64(seed);
         let mut stage = Stage {
             table: self.table,
@@ -199,10 +199,10 @@ impl Worker {
         let plan = plan::draw(dice.random(), stage, 1..5);
         let handover = Handover::draw(&mut dice, &plan);
         let (gateway, has_eof) = (dice.random_range(0..2), dice.random());
-        let address = site.gateways[gateway].address;
+        let address = shared.gateways[gateway].address;
         let start_up = stage.start_up_ticket();
         let client =
-            Client::connect_with(address, &site.bed.database, has_eof, start_up.as_deref()).await;
+            Client::connect_with(address, &shared.bed.database, has_eof, start_up.as_deref()).await;
         let (id, first_row) = (client.id, stage.first_row);
         let successor = Successor {
             ticket: ticket(handover.lock, PLAN_SIZE_MAX),
@@ -373,7 +373,7 @@ impl Worker {
                 "{gate:?} is not reached"
             );
             let is_blocked = match gate {
-                Gate::Row(_) => self.site.bed.lock_waiters().await.contains(&id),
+                Gate::Row(_) => self.shared.bed.lock_waiters().await.contains(&id),
                 Gate::Named(_) => self.has_process(id, "User lock").await,
             };
             if is_blocked {

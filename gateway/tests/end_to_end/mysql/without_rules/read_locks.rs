@@ -17,21 +17,22 @@ const SNAPSHOT: [&str; 3] = [
     "commit",
 ];
 
-struct Stage {
+/// A private server at which a fenced user may take the read lock, behind two gateways.
+struct Dumps {
     bed: MysqlBed,
     gateways: [Running; 2],
 }
 
-impl Stage {
-    async fn new() -> Stage {
+impl Dumps {
+    async fn new() -> Dumps {
         let bed = granting_all(MysqlBed::alone().await);
         let rights = match is_mysql() {
             true => "grant reload, backup_admin on *.* to native",
             false => "grant reload on *.* to native",
         };
-        run_all(&mut bed.admin().await, &[rights]).await;
+        bed.sql(rights).await;
         let gateways = [gateway(&bed).await, gateway(&bed).await];
-        Stage { bed, gateways }
+        Dumps { bed, gateways }
     }
 
     async fn log_in(&self, lock: &str) -> Result<Conn, Error> {
@@ -54,14 +55,14 @@ impl Stage {
 
 #[tokio::test]
 async fn a_login_behind_its_own_jobs_read_lock_is_refused_by_every_gateway() {
-    let stage = Stage::new().await;
-    let mut dump = stage.log_in("job").await.unwrap();
+    let dumps = Dumps::new().await;
+    let mut dump = dumps.log_in("job").await.unwrap();
     run_all(&mut dump, &[&[LOCK][..], &SNAPSHOT].concat()).await;
-    stage.expect_refusal().await;
+    dumps.expect_refusal().await;
     run_all(&mut dump, &[&SNAPSHOT[..], &[UNLOCK]].concat()).await;
 
     dump.exec_drop(LOCK, ()).await.unwrap();
-    stage.expect_refusal().await;
+    dumps.expect_refusal().await;
     run_all(&mut dump, &[UNLOCK]).await;
 
     // The other backup locks let registrations through.
@@ -73,20 +74,20 @@ async fn a_login_behind_its_own_jobs_read_lock_is_refused_by_every_gateway() {
         ),
     };
     run_all(&mut dump, weaker).await;
-    run_all(&mut stage.log_in("job").await.unwrap(), &SNAPSHOT).await;
+    run_all(&mut dumps.log_in("job").await.unwrap(), &SNAPSHOT).await;
     if !is_mysql() {
         run_all(&mut dump, &["backup stage block_commit"]).await;
-        stage.expect_refusal().await;
+        dumps.expect_refusal().await;
     }
     run_all(&mut dump, &[end]).await;
-    run_all(&mut stage.log_in("job").await.unwrap(), &[WRITE]).await;
-    assert_eq!(writes(&stage.bed).await, 1);
+    run_all(&mut dumps.log_in("job").await.unwrap(), &[WRITE]).await;
+    assert_eq!(writes(&dumps.bed).await, 1);
 }
 
 #[tokio::test]
 async fn a_login_waits_for_the_read_lock_of_another_job() {
-    let stage = Stage::new().await;
-    let log_in = async |lock| stage.log_in(lock).await.unwrap();
+    let dumps = Dumps::new().await;
+    let log_in = async |lock| dumps.log_in(lock).await.unwrap();
     // None of these connections of the job holds the lock any more.
     let (mut unlocked, mut reset) = (log_in("job").await, log_in("job").await);
     let (mut closed, mut failed) = (log_in("job").await, log_in("job").await);
@@ -114,7 +115,7 @@ async fn a_login_waits_for_the_read_lock_of_another_job() {
         tokio::time::sleep(MYSQL_READ_LOCK_WAIT * 3 / 2).await;
         run_all(&mut other, &[UNLOCK]).await;
     };
-    let (mut here, elsewhere, ()) = tokio::join!(log_in("job"), stage.log_in_at(1, "job"), backup);
+    let (mut here, elsewhere, ()) = tokio::join!(log_in("job"), dumps.log_in_at(1, "job"), backup);
     run_all(&mut here, &[WRITE]).await;
     run_all(&mut elsewhere.unwrap(), &[WRITE]).await;
 }
@@ -123,9 +124,9 @@ async fn a_login_waits_for_the_read_lock_of_another_job() {
 async fn the_read_locks_of_one_login_share_one_connection_until_they_end() {
     const OWN: &str =
         "select count(*) from information_schema.processlist where user = 'fence_gateway'";
-    let stage = Stage::new().await;
-    let (mut admin, mut dump) = (stage.bed.admin().await, stage.log_in("job").await.unwrap());
-    let grant = format!("5 {}", stage.bed.lock("job"));
+    let dumps = Dumps::new().await;
+    let (mut admin, mut dump) = (dumps.bed.admin().await, dumps.log_in("job").await.unwrap());
+    let grant = format!("5 {}", dumps.bed.lock("job"));
     let marker =
         format!("select coalesce(is_used_lock(concat('lockd:', sha2('{grant}', 224))), 0)");
     let (before, mut last) = (number(&mut admin, OWN).await, 0);

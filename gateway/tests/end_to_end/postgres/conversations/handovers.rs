@@ -21,17 +21,18 @@ use crate::postgres::without_rules::{gateway, gateway_with, unguarded};
 /// A statement that no conversation contains, and its answer.
 const LAST: (&str, &str) = ("unlisten *", "CUNLISTEN");
 
-struct Stage {
+/// A database without guard rules, with the table on which conversations work.
+struct Host {
     bed: Bed,
     admin: Client,
 }
 
-impl Stage {
-    async fn new() -> Stage {
+impl Host {
+    async fn new() -> Host {
         let bed = unguarded(Bed::new().await).await;
         let admin = bed.admin().await;
         run(&admin, SCHEMA).await;
-        Stage { bed, admin }
+        Host { bed, admin }
     }
 
     /// Runs the conversations through these gateways in turn.
@@ -170,30 +171,27 @@ async fn receive_while(raw: &mut Raw, observed: &mut Observed, is_due: impl Fn(&
 
 #[tokio::test]
 async fn no_write_under_a_ticket_commits_after_its_successors_admission() {
-    let stage = Stage::new().await;
-    let default = gateway(&stage.bed, None).await;
-    let sharing = gateway_with(&stage.bed, |postgres| {
-        postgres.mode = FenceMode::Transaction
-    })
-    .await;
-    stage.play(&[default.address, sharing.address], false).await;
+    let host = Host::new().await;
+    let default = gateway(&host.bed, None).await;
+    let sharing = gateway_with(&host.bed, |postgres| postgres.mode = FenceMode::Transaction).await;
+    host.play(&[default.address, sharing.address], false).await;
 }
 
 #[tokio::test]
 async fn pipelines_behind_pgbouncer_keep_the_promise_and_spare_bystanders() {
-    let stage = Stage::new().await;
-    let pooler = PrivatePooler::start(stage.bed.server.port(), 2);
-    let gateway = gateway(&stage.bed, Some(&pooler)).await;
+    let host = Host::new().await;
+    let pooler = PrivatePooler::start(host.bed.server.port(), 2);
+    let gateway = gateway(&host.bed, Some(&pooler)).await;
     let (next, is_done) = (Cell::new(0), Cell::new(false));
     let holder = async {
-        stage.play(&[gateway.address], true).await;
+        host.play(&[gateway.address], true).await;
         is_done.set(true);
     };
-    let bystander = || Box::pin(stage.stand_by(gateway.address, &next, &is_done));
+    let bystander = || Box::pin(host.stand_by(gateway.address, &next, &is_done));
     let ((), a, b, c) = tokio::join!(Box::pin(holder), bystander(), bystander(), bystander());
     let acknowledged = [a, b, c].concat();
     let lost = "select unnest($1::int[]) except select id from free";
-    let lost = stage.admin.query(lost, &[&acknowledged]).await.unwrap();
+    let lost = host.admin.query(lost, &[&acknowledged]).await.unwrap();
     println!(
         "{} rows of bystanders were acknowledged",
         acknowledged.len()
