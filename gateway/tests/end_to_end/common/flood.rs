@@ -1,13 +1,13 @@
 //! Floods the fence with pipelined writes under an old token while a newer one is admitted, and
 //! counts the stale writes that take effect afterwards.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::raw::{msg, pbe, query, sync};
-use super::{Bed, in_time};
+use super::raw::{msg, queries, query, unit};
+use super::{Bed, Running, in_time};
+use crate::postgres::batches::END;
 use crate::postgres::unbound::Unbound;
 
 /// The number of lock handovers in the stress test against the intact fence.
@@ -38,11 +38,6 @@ const SETUP: &str = "
 pub fn length(ordinary: u64) -> u64 {
     let times = std::env::var("FLOODS").map(|times| times.parse().expect("FLOODS is a number"));
     ordinary * times.unwrap_or(1)
-}
-
-/// Returns the number of lock handovers in the stress test against the intact fence.
-pub fn rounds() -> u64 {
-    length(ROUNDS)
 }
 
 /// Builds an update that records its token in the test row. The row also counts writes that arrive
@@ -78,16 +73,15 @@ fn floods(token: u64) -> Vec<(Vec<u8>, usize, usize)> {
             &write,
             "commit",
         ];
-        let bytes: Vec<u8> = parts.iter().flat_map(|sql| query(sql)).collect();
-        (bytes.repeat(4), parts.len() * 4, tickets)
+        (queries(&parts).repeat(4), parts.len() * 4, tickets)
     };
     // A writer that pauses before its commit is almost always in flight during an admission. Other
     // writers expose a missing row lock only if the scheduler happens to delay their commit.
     let slow_commit = |with: &str, tickets: usize| {
         let parts = ["begin", with, "select pg_sleep(0.05)", "commit"];
-        (parts.map(query).concat(), parts.len(), tickets)
+        (queries(&parts), parts.len(), tickets)
     };
-    let units = [pbe(&write), pbe(&insert), sync()].concat();
+    let units = unit(&[&write, &insert]);
     let mut copy = query("copy ledger from stdin");
     for _ in 0..50 {
         copy.extend(msg(b'd', format!("{token}\n").as_bytes()));
@@ -120,17 +114,17 @@ pub enum Writers {
 }
 
 /// The results of a stress test with stale writers.
-#[derive(Debug, Default)]
-pub struct Tally {
-    pub stale: u64,
+#[derive(Default)]
+struct Tally {
+    stale: u64,
     /// How many sessions of old writers survived the admission of the next holder, and how many
     /// were terminated.
-    pub kept: u64,
-    pub ended: u64,
-    pub written: u64,
-    pub rounds: u64,
+    kept: u64,
+    ended: u64,
+    written: u64,
+    rounds: u64,
     /// The duration of the slowest admission in the test.
-    pub slowest: Duration,
+    slowest: Duration,
 }
 
 /// The way in which the old writers have their tickets.
@@ -142,16 +136,35 @@ pub enum Tickets {
     Unbound(Unbound),
 }
 
+/// Asserts that no stale write of any writer takes effect.
+pub async fn expect_none_stale(bed: &Bed, gateways: [Running; 2], way: Tickets) {
+    let tally = flood(bed, gateways, Writers::All, way, length(ROUNDS), false).await;
+    eprintln!(
+        "{way:?}, {} rounds: {} stale of {} writes; sessions of old writers kept {}, ended {}; \
+         slowest admission {:?}",
+        tally.rounds, tally.stale, tally.written, tally.kept, tally.ended, tally.slowest
+    );
+    assert_eq!(tally.stale, 0, "{way:?}");
+}
+
+/// Asserts that the stress test finds a stale write, as it must if the fence is sabotaged.
+pub async fn expect_stale(bed: &Bed, gateways: [Running; 2], who: Writers, way: Tickets) {
+    let tally = flood(bed, gateways, who, way, BROKEN_ROUNDS, true).await;
+    eprintln!("{} stale in {} rounds", tally.stale, tally.rounds);
+    assert!(tally.stale > 0);
+}
+
 /// Runs up to `rounds` lock handovers under a flood of writes; with `until_found`, stops at the
 /// first stale write. The new holder alternates between both gateways.
-pub async fn flood(
+async fn flood(
     bed: &Bed,
-    gateways: [SocketAddr; 2],
+    gateways: [Running; 2],
     who: Writers,
     way: Tickets,
     rounds: u64,
     until_found: bool,
 ) -> Tally {
+    let gateways = gateways.each_ref().map(|gateway| gateway.address);
     let admin = bed.admin().await;
     let admitted = async |tickets: &[(&str, u64)]| match way {
         Tickets::Startup => bed.raw_holder(gateways[0], tickets).await,
@@ -223,10 +236,8 @@ pub async fn flood(
             tally.ended += u64::from(!kept);
         }
         let after: i64 = admin.query_one(&sql, &[]).await.unwrap().get(0);
-        let row = admin
-            .query_one("select bad, n from orders where id = 1", &[])
-            .await
-            .unwrap();
+        let totals = "select bad, n from orders where id = 1";
+        let row = admin.query_one(totals, &[]).await.unwrap();
         let bad = row.get::<_, i32>(0);
         tally.written = row.get::<_, i32>(1) as u64 + after as u64;
         tally.stale += (after - before) as u64 + (bad - overwritten) as u64;
@@ -247,26 +258,13 @@ pub async fn flood(
 /// bug shows once in a hundred rounds.
 pub async fn flooded_bed() -> Bed {
     let bed = Bed::new().await;
-    let admin = bed.admin().await;
-    admin.batch_execute(SETUP).await.unwrap();
+    bed.sql(SETUP).await;
     bed.guard("ledger", "stock/%").await;
     bed.guard("journal", "orders/%").await;
-    let end = "status := case when closes";
-    mutate(
-        &bed,
-        "admit",
-        end,
-        &format!("perform pg_sleep(0.01); {end}"),
-    )
-    .await;
-    let end = crate::postgres::batches::END;
-    mutate(
-        &bed,
-        "admit_many",
-        end,
-        &format!("perform pg_sleep(0.01); {end}"),
-    )
-    .await;
+    for (function, end) in [("admit", "status := case when closes"), ("admit_many", END)] {
+        let paused = format!("perform pg_sleep(0.01); {end}");
+        mutate(&bed, function, end, &paused).await;
+    }
     bed
 }
 
@@ -276,8 +274,6 @@ pub async fn mutate(bed: &Bed, function: &str, from: &str, to: &str) {
     let sql = format!("select pg_get_functiondef('fence.{function}'::regproc)");
     let source: String = admin.query_one(&sql, &[]).await.unwrap().get(0);
     assert!(source.contains(from), "{from} in {source}");
-    admin
-        .batch_execute(&source.replace(from, to))
-        .await
-        .unwrap();
+    let changed = source.replace(from, to);
+    admin.batch_execute(&changed).await.unwrap();
 }

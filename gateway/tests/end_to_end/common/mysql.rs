@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, Weak};
 
+use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::install;
 use gateway::config::{MysqlConfig, Upstream};
+use gateway::telemetry::findings::Finding;
 use lockd_testbed::fenced::connect_mysql;
 use lockd_testbed::{Server, mariadb};
 use mysql_async::prelude::Queryable;
@@ -234,6 +236,20 @@ impl MysqlBed {
             Upstream::Mysql(mysql) => mysql,
             _ => panic!("not MariaDB"),
         }
+    }
+
+    /// Returns the findings of `gateway check`.
+    pub async fn checked(&self) -> Vec<Finding> {
+        check(&self.mysql()).await.unwrap()
+    }
+
+    /// Starts a gateway whose section `[mysql]` is changed.
+    pub async fn gateway_where(&self, change: impl FnOnce(&mut MysqlConfig)) -> Running {
+        self.gateway_with(|config| match &mut config.upstream {
+            Upstream::Mysql(mysql) => change(mysql),
+            _ => panic!("not MariaDB"),
+        })
+        .await
     }
 
     /// Starts a gateway that sweeps old marks as often as allowed. The test needs a database server

@@ -97,15 +97,8 @@ impl RawMysql {
         ticket: &str,
     ) -> RawMysql {
         let attributes = counted(&[counted(b"fence_ticket"), counted(ticket.as_bytes())].concat());
-        RawMysql::log_in(
-            address,
-            database,
-            "app",
-            further | CONNECT_ATTRIBUTES,
-            &attributes,
-            b"",
-        )
-        .await
+        let further = further | CONNECT_ATTRIBUTES;
+        RawMysql::log_in(address, database, "app", further, &attributes, b"").await
     }
 
     /// Logs in as a user that has no password.

@@ -6,6 +6,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::Bed;
+
 pub fn msg(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut bytes = vec![kind];
     bytes.extend_from_slice(&(body.len() as u32 + 4).to_be_bytes());
@@ -25,6 +27,16 @@ pub fn bind(name: &str) -> Vec<u8> {
     msg(b'B', format!("\0{name}\0\0\0\0\0\0\0").as_bytes())
 }
 
+pub fn bind_values(name: &str, values: &[&str]) -> Vec<u8> {
+    let mut body = format!("\0{name}\0\0\0").into_bytes();
+    body.extend(u16::try_from(values.len()).unwrap().to_be_bytes());
+    for value in values {
+        body.extend(u32::try_from(value.len()).unwrap().to_be_bytes());
+        body.extend(value.as_bytes());
+    }
+    msg(b'B', &[&body, &b"\0\0"[..]].concat())
+}
+
 pub fn execute() -> Vec<u8> {
     msg(b'E', b"\0\0\0\0\0")
 }
@@ -36,6 +48,43 @@ pub fn sync() -> Vec<u8> {
 /// Parse, Bind and Execute of a statement, without a Sync.
 pub fn pbe(sql: &str) -> Vec<u8> {
     [parse("", sql), bind(""), execute()].concat()
+}
+
+/// Builds Parse, Bind, Execute and Sync of a statement with parameters.
+pub fn bound(sql: &str, values: &[&str]) -> Vec<u8> {
+    [parse("", sql), bind_values("", values), execute(), sync()].concat()
+}
+
+/// Builds a unit of the extended protocol, which runs the statements before one Sync.
+pub fn unit(statements: &[&str]) -> Vec<u8> {
+    statements
+        .iter()
+        .flat_map(|sql| pbe(sql))
+        .chain(sync())
+        .collect()
+}
+
+/// Builds a unit for each statement.
+pub fn units(statements: &[&str]) -> Vec<u8> {
+    statements.iter().flat_map(|sql| unit(&[sql])).collect()
+}
+
+/// Builds a Query for each statement.
+pub fn queries(statements: &[&str]) -> Vec<u8> {
+    statements.iter().flat_map(|sql| query(sql)).collect()
+}
+
+impl Bed {
+    /// Logs in to the test's database with further start-up parameters, or returns the refusal.
+    pub async fn raw_login(
+        &self,
+        address: SocketAddr,
+        user: &str,
+        further: &[(&str, &str)],
+    ) -> Result<Raw, String> {
+        let login = [("user", user), ("database", &self.database)];
+        Raw::try_connect(address, &[&login[..], further].concat()).await
+    }
 }
 
 pub struct Raw {
@@ -153,6 +202,25 @@ impl Raw {
                 || word == "closed"
         });
         said
+    }
+
+    /// Sends the statements at once, each as a Query, and returns their errors and command tags.
+    pub async fn say(&mut self, statements: &[&str]) -> Vec<String> {
+        self.outcome(&queries(statements), statements.len()).await
+    }
+
+    /// Runs one statement after the other, and returns the SQLSTATE of each, or `ok`.
+    pub async fn run(&mut self, statements: &[&str]) -> String {
+        let mut outcomes = Vec::new();
+        for statement in statements {
+            let said = self.outcome(&query(statement), 1).await;
+            let last = said.last().unwrap().trim_start_matches("error ");
+            outcomes.push(match last.starts_with("done") {
+                true => "ok".to_owned(),
+                false => last.chars().take(5).collect(),
+            });
+        }
+        outcomes.join(" ")
     }
 
     /// Runs a script, and describes its end as [`super::attempt`] does.

@@ -59,26 +59,22 @@ async fn a_batch_does_the_usual_requests_and_leaves_the_others() {
     assert_eq!(batch(&bed, &first).await, "ooo");
     let second = [(&a, "orders/2", 7), (&b, "", 0), (&c, "orders/1", 4)];
     assert_eq!(batch(&bed, &second).await, "ao-");
-    run(&mut a, WRITE).await.unwrap();
+    run_all(&mut a, &[WRITE]).await;
     assert_eq!(code(&mut b, WRITE).await, "FN002");
     assert_eq!(code(&mut c, WRITE).await, "FN001");
 
     let mut admin = bed.admin().await;
-    run(&mut admin, "call fence.raise_horizon(20)")
-        .await
-        .unwrap();
+    run_all(&mut admin, &["call fence.raise_horizon(20)"]).await;
     let around = [
         (&b, "orders/2", 19),
         (&c, "orders/3", 20),
         (&a, "orders/4", 21),
     ];
     assert_eq!(batch(&bed, &around).await, "--o");
-    run(&mut admin, "update fence.floor set floor = 30")
-        .await
-        .unwrap();
+    run_all(&mut admin, &["update fence.floor set floor = 30"]).await;
     let around = [(&b, "orders/5", 29), (&c, "orders/6", 30)];
     assert_eq!(batch(&bed, &around).await, "-o");
-    run(&mut admin, "truncate fence.hw").await.unwrap();
+    run_all(&mut admin, &["truncate fence.hw"]).await;
     assert_eq!(batch(&bed, &[(&a, "orders/7", 40)]).await, "");
 }
 
@@ -130,10 +126,8 @@ async fn hung_batch_is_ended_before_its_session_continues() {
     });
     let gateway = gateway.await;
     let mut app = bed.app(&gateway).await;
-    assert_eq!(
-        code(&mut app, &bed.present(&[("orders/1", 5)])).await,
-        "FN004"
-    );
+    let present = bed.present(&[("orders/1", 5)]);
+    assert_eq!(code(&mut app, &present).await, "FN004");
     assert_eq!(number(&mut keeper, AT_GATE).await, 0);
     keeper.disconnect().await.unwrap();
     assert_eq!(code(&mut app, WRITE).await, "FN002");
@@ -173,12 +167,9 @@ async fn fail_within_a_batch(signal: Signal) {
         let bed = std::sync::Arc::clone(&bed);
         clients.spawn(async move {
             for token in 1.. {
+                let present = bed.present(&[(&format!("orders/{row}"), token)]);
                 // Attempt the write even if the gateway refused the ticket.
-                let _ = run(
-                    &mut conn,
-                    &bed.present(&[(&format!("orders/{row}"), token)]),
-                )
-                .await;
+                let _ = run(&mut conn, &present).await;
                 if run(&mut conn, &write(row, token)).await.is_err() {
                     return;
                 }
@@ -205,7 +196,7 @@ async fn fail_within_a_batch(signal: Signal) {
     // has paused.
     until(async || !bed.lock_waiters().await.is_empty() || number(&mut keeper, AT_GATE).await == 0)
         .await;
-    run(&mut keeper, "do release_lock('gate')").await.unwrap();
+    run_all(&mut keeper, &["do release_lock('gate')"]).await;
     let holders = holders.join_all().await;
     if signal == Signal::STOP {
         failing.signal(Signal::CONT);
@@ -215,6 +206,6 @@ async fn fail_within_a_batch(signal: Signal) {
     let late = number(&mut keeper, "select cast(sum(bad) as signed) from orders").await;
     assert_eq!(late, 0);
     for mut holder in holders {
-        run(&mut holder, WRITE).await.unwrap();
+        run_all(&mut holder, &[WRITE]).await;
     }
 }

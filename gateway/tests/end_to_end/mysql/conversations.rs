@@ -17,7 +17,6 @@ pub(super) mod statements;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use gateway::config::{Config, Upstream};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
 use rand::rngs::StdRng;
@@ -25,6 +24,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::common::Running;
 use crate::common::mysql::{MysqlBed, is_mysql, run_all};
+use crate::mysql::without_rules::serve;
 use client::{Answer, Client, Command};
 use plan::{LOCKS, Plan, Role, Stage};
 use script::{Script, Step};
@@ -142,13 +142,7 @@ fn draw_plan(seed: u64, ticket: &dyn Fn(char, u64) -> String) -> (Plan, Option<S
 
 /// Starts two gateways: one with rules for other tables, and one without.
 async fn gateways(bed: &MysqlBed) -> [Running; 2] {
-    [bed.gateway().await, bed.gateway_with(without_rules).await]
-}
-
-pub(super) fn without_rules(config: &mut Config) {
-    if let Upstream::Mysql(mysql) = &mut config.upstream {
-        mysql.guards.clear();
-    }
+    [bed.gateway().await, serve(bed).await]
 }
 
 fn seeds(default_count: u64) -> Range<u64> {

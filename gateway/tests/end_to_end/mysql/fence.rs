@@ -7,8 +7,8 @@ mod forms;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
-use crate::common::Running;
 use crate::common::mysql::{MysqlBed, code, number, refused, run, run_all};
+use crate::common::{Running, tests};
 
 const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
 
@@ -31,7 +31,7 @@ async fn stale_writes_fail_in_every_isolation_level() {
     for (token, level) in (10..).step_by(2).zip(LEVELS) {
         let set = format!("set session transaction isolation level {level}");
         let mut plain = bed.app(&gateway).await;
-        run(&mut plain, &set).await.unwrap();
+        run_all(&mut plain, &[&set]).await;
         assert_eq!(code(&mut plain, "update orders set v = 'x'").await, "FN002");
         let mut olds = both_holders(&bed, &gateway, &[("orders/1", token)]).await;
         for old in &mut olds {
@@ -43,7 +43,7 @@ async fn stale_writes_fail_in_every_isolation_level() {
         let mut new = bed
             .holder(gateway.address, &[("orders/1", token + 1)])
             .await;
-        run(&mut new, "update orders set v = 'new'").await.unwrap();
+        run_all(&mut new, &["update orders set v = 'new'"]).await;
         for old in &mut olds {
             let late = "update orders set v = 'late'";
             let (mut state, mut message) = refused(run(old, late).await);
@@ -70,11 +70,8 @@ async fn admission_awaits_short_writers_and_ends_long_ones() {
     for (token, level) in (100..).step_by(10).zip(LEVELS) {
         let mut old = bed.unbound_holder(&[("orders/1", token)]).await;
         let set = format!("set session transaction isolation level {level}");
-        run_all(
-            &mut old,
-            &[&set, "begin", "update orders set v = 'in flight'"],
-        )
-        .await;
+        let work = [&set, "begin", "update orders set v = 'in flight'"];
+        run_all(&mut old, &work).await;
         // Admit a newer token, which waits for the write in flight. Unlike a gateway, do not
         // terminate the writer after 0.2 s.
         let mut drainer = bed.admin().await;
@@ -85,7 +82,7 @@ async fn admission_awaits_short_writers_and_ends_long_ones() {
         );
         let draining = tokio::spawn(async move { run(&mut drainer, &drain).await });
         bed.until_waiting(id).await;
-        run(&mut old, "commit").await.unwrap();
+        run_all(&mut old, &["commit"]).await;
         draining.await.unwrap().unwrap();
         let tickets = [("orders/1", token + 1)];
         let mut new = bed.holder(gateways[1].address, &tickets).await;
@@ -118,72 +115,47 @@ async fn a_prepared_transaction_blocks_the_drain() {
     for (round, isolation) in LEVELS.iter().enumerate() {
         let token = 200 + 10 * round as u64;
         let mut old = bed.holder(gateway.address, &[("orders/1", token)]).await;
-        run(&mut old, &level(isolation)).await.unwrap();
+        run_all(&mut old, &[&level(isolation)]).await;
         // MySQL neither prepares an XA transaction nor keeps its locks if the transaction has
         // changed nothing.
-        for sql in [
+        let statements = [
             "call xa_start()",
             "update orders set n = n + 1",
             "call xa_end()",
             "call xa_prepare()",
-        ] {
-            run(&mut old, sql).await.unwrap();
-        }
+        ];
+        run_all(&mut old, &statements).await;
         let connection = old.id();
         // The connection's row in the fence stays locked, so a newer holder's admission would have
         // to wait.
-        run(&mut admin, "set session innodb_lock_wait_timeout = 0")
-            .await
-            .unwrap();
+        run_all(&mut admin, &["set session innodb_lock_wait_timeout = 0"]).await;
         let drain = format!("update fence.session set stale = 1 where connection = {connection}");
         assert!(run(&mut admin, &drain).await.is_err(), "{isolation}");
-        run(&mut old, "call xa_commit()").await.unwrap();
-        run(&mut admin, "set session innodb_lock_wait_timeout = 50")
-            .await
-            .unwrap();
-        run(&mut admin, &drain).await.unwrap();
+        run_all(&mut old, &["call xa_commit()"]).await;
+        run_all(&mut admin, &["set session innodb_lock_wait_timeout = 50"]).await;
+        run_all(&mut admin, &[&drain]).await;
     }
 }
 
+tests!(Mysql => crate::scenarios::start_up_tickets:
+    one_stale_ticket_of_several_stops_the_whole_session);
+
 #[tokio::test]
-async fn with_several_tickets_one_that_is_stale_ends_them_all() {
+async fn the_triggers_refuse_all_writes_if_one_of_several_tickets_is_stale() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let mut olds = both_holders(&bed, &gateway, &[("orders/1", 5), ("stock/1", 6)]).await;
-    for old in &mut olds {
-        run_all(
-            old,
-            &["update orders set v = 'a'", "update stock set v = 'a'"],
-        )
-        .await;
-    }
+    let mut old = bed.unbound_holder(&[("orders/1", 5), ("stock/1", 6)]).await;
+    let writes = ["update orders set v = 'a'", "update stock set v = 'a'"];
+    run_all(&mut old, &writes).await;
     bed.holder(gateway.address, &[("orders/1", 7)]).await;
-    for old in &mut olds {
-        let (state, message) = refused(run(old, "update stock set v = 'b'").await);
-        assert!(
-            state == "FN001" && message.contains("orders/1"),
-            "{message}"
-        );
-    }
+    let (state, text) = refused(run(&mut old, "update stock set v = 'b'").await);
+    assert!(state == "FN001" && text.contains("orders/1"), "{text}");
     assert_eq!(bed.value("stock").await, "a");
-    // The ticket that is still current works on its own.
-    let mut rest = bed.holder(gateway.address, &[("stock/1", 6)]).await;
-    run(&mut rest, "update stock set v = 'c'").await.unwrap();
-    assert_eq!(code(&mut rest, "update orders set v = 'c'").await, "FN002");
-    // Tokens above 2^53 are told apart.
-    let high = (1 << 62) + 1;
-    bed.holder(gateway.address, &[("orders/9", high)]).await;
-    let stale = refused(
-        bed.try_holder(gateway.address, &[("orders/9", high - 1)])
-            .await,
-    );
-    assert_eq!(stale.0, "FN001");
-    assert!(stale.1.contains(&high.to_string()), "{}", stale.1);
 }
 
 #[tokio::test]
 async fn an_unregistered_blocker_of_admissions_is_ended() {
-    let bed = MysqlBed::on(std::sync::Arc::new(crate::common::mysql::start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
     let blocks = [
         // A refused write leaves an InnoDB gap lock where the fence inserts the rows of admitted
@@ -202,7 +174,7 @@ async fn an_unregistered_blocker_of_admissions_is_ended() {
             let _ = run(&mut stray, sql).await;
         }
         let mut app = bed.holder(gateway.address, &[("stock/1", 300)]).await;
-        run(&mut app, "update stock set v = 'x'").await.unwrap();
+        run_all(&mut app, &["update stock set v = 'x'"]).await;
     }
 }
 
@@ -222,6 +194,6 @@ async fn an_admission_does_not_wait_for_writers_under_other_locks() {
     let mut new = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     let write = "update orders set v = 'new'";
     run_all(&mut new, &[write]).await;
-    assert_eq!(refused(run(&mut old, write).await).0, "FN001");
+    assert_eq!(code(&mut old, write).await, "FN001");
     run_all(&mut other, &["commit"]).await;
 }

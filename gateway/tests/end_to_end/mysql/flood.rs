@@ -12,7 +12,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error};
 
 use crate::common::flood::length;
-use crate::common::mysql::{MysqlBed, is_mysql, refused, run, start_server};
+use crate::common::mysql::{MysqlBed, is_mysql, refused, run, run_all};
 use crate::common::{Running, until};
 
 /// The number of stale writes that a default run of the stress test attempts.
@@ -126,10 +126,6 @@ impl Writers {
     }
 }
 
-async fn wait_until(counts: &Counts, enough: impl Fn(&Counts) -> bool) {
-    until(async || enough(counts)).await;
-}
-
 /// Runs rounds until `attempts` stale writes were tried, or until one has taken effect.
 async fn flood(bed: &MysqlBed, kind: Writers, attempts: u64, broken: bool) -> Tally {
     let gateways = [bed.gateway().await, bed.gateway().await];
@@ -151,18 +147,18 @@ async fn flood(bed: &MysqlBed, kind: Writers, attempts: u64, broken: bool) -> Ta
             writers.push(tokio::spawn(hammer(conn, flood, Arc::clone(&counts))));
         }
         let mut quiet = kind.connect(bed, &gateways[0], old).await;
-        wait_until(&counts, |c| c.done.load(Ordering::Relaxed) >= 40).await;
+        until(async || counts.done.load(Ordering::Relaxed) >= 40).await;
         let mut holder = bed.holder(newer.address, &[(LOCK, old + 1)]).await;
         // No old write may appear after the new holder's admission.
         let sql = format!("select count(*) from ledger where token = {old}");
         let before: i64 = admin.query_first(&sql).await.unwrap().unwrap();
         // A valid holder is never refused.
-        run(&mut holder, &write(old + 1)).await.unwrap();
+        run_all(&mut holder, &[&write(old + 1)]).await;
         let all_gone = || writers.iter().all(tokio::task::JoinHandle::is_finished);
         let seen = counts.done.load(Ordering::Relaxed);
-        wait_until(&counts, |c| {
-            let enough = c.refused.load(Ordering::Relaxed) >= ATTEMPTS_PER_ROUND
-                || (broken && c.done.load(Ordering::Relaxed) > seen + 100);
+        until(async || {
+            let enough = counts.refused.load(Ordering::Relaxed) >= ATTEMPTS_PER_ROUND
+                || (broken && counts.done.load(Ordering::Relaxed) > seen + 100);
             enough || all_gone()
         })
         .await;
@@ -182,20 +178,14 @@ async fn flood(bed: &MysqlBed, kind: Writers, attempts: u64, broken: bool) -> Ta
         // An idle connection survives unless it is bound, and the holder can still write.
         let survives = run(&mut quiet, "do 1").await.is_ok();
         assert!(broken || survives == (kind == Writers::Unbound), "{kind:?}");
-        run(&mut holder, &write(old + 1)).await.unwrap();
+        run_all(&mut holder, &[&write(old + 1)]).await;
     }
     tally
 }
 
-const LEDGER: &str = "\n[[guard]]\ntable = \"ledger\"\nlock = \"";
-
-async fn flooded_bed(own_server: bool) -> MysqlBed {
-    let mut bed = match own_server {
-        true => MysqlBed::on(Arc::new(start_server(&[]))).await,
-        false => MysqlBed::new().await,
-    };
+async fn flooded(mut bed: MysqlBed) -> MysqlBed {
     let mut admin = bed.admin().await;
-    for sql in [
+    let statements = [
         "create table ledger (token bigint not null, key (token)) engine = InnoDB",
         "create procedure inner_commits(k bigint) begin
            declare i int default 0;
@@ -206,17 +196,16 @@ async fn flooded_bed(own_server: bool) -> MysqlBed {
              set i = i + 1;
            end while;
          end",
-    ] {
-        run(&mut admin, sql).await.unwrap();
-    }
-    bed.rules = format!("{LEDGER}{}/stock/%\"\n", bed.database);
+    ];
+    run_all(&mut admin, &statements).await;
+    bed.add_rule("ledger", "stock/%");
     bed.install().await;
     bed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
-    let bed = flooded_bed(false).await;
+    let bed = flooded(MysqlBed::new().await).await;
     let tally = flood(&bed, Writers::Bound, length(ATTEMPTS), false).await;
     eprintln!("{tally:?}");
     assert_eq!(tally.stale, 0);
@@ -224,7 +213,7 @@ async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_triggers_stop_every_stale_writer_that_is_not_bound() {
-    let bed = flooded_bed(false).await;
+    let bed = flooded(MysqlBed::new().await).await;
     let tally = flood(&bed, Writers::Unbound, length(ATTEMPTS), false).await;
     eprintln!("{tally:?}");
     assert_eq!(tally.stale, 0);
@@ -232,19 +221,18 @@ async fn the_triggers_stop_every_stale_writer_that_is_not_bound() {
 
 #[tokio::test]
 async fn a_share_lock_lets_a_stale_xa_commit_land() {
-    let bed = flooded_bed(true).await;
+    let bed = flooded(MysqlBed::alone().await).await;
     bed.mutate(&[("       for update;", "       lock in share mode;")])
         .await;
     let gateway = bed.gateway().await;
     let mut old = bed.unbound_holder(&[(LOCK, 5)]).await;
-    for sql in [
+    let statements = [
         "call xa_start()",
         &write(5),
         "call xa_end()",
         "call xa_prepare()",
-    ] {
-        run(&mut old, sql).await.unwrap();
-    }
+    ];
+    run_all(&mut old, &statements).await;
     let mut new = bed.app(&gateway).await;
     let presented = run(&mut new, &bed.present(&[(LOCK, 6)])).await;
     if is_mysql() {
@@ -256,14 +244,14 @@ async fn a_share_lock_lets_a_stale_xa_commit_land() {
     presented.unwrap();
     let row = "select n from orders where id = 1";
     let seen: Option<u64> = new.query_first(row).await.unwrap();
-    run(&mut old, "call xa_commit()").await.unwrap();
+    run_all(&mut old, &["call xa_commit()"]).await;
     let then: Option<u64> = new.query_first(row).await.unwrap();
     assert_eq!((seen, then), (Some(0), Some(1)), "no stale write was found");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_drain_the_flood_finds_stale_writes() {
-    let bed = flooded_bed(true).await;
+    let bed = flooded(MysqlBed::alone().await).await;
     bed.mutate(&[NO_DRAIN]).await;
     let tally = flood(&bed, Writers::Unbound, u64::MAX, true).await;
     eprintln!("without the drain: {tally:?}");
@@ -272,7 +260,7 @@ async fn without_the_drain_the_flood_finds_stale_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_binding_and_drain_the_flood_finds_stale_writes_of_start_up_tickets() {
-    let bed = flooded_bed(true).await;
+    let bed = flooded(MysqlBed::alone().await).await;
     bed.mutate(&[NO_DRAIN, ("p_number & 2 <> 0", "false")])
         .await;
     let tally = flood(&bed, Writers::Bound, u64::MAX, true).await;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::common::mysql::{MysqlBed, is_mysql, refused, run, start_server};
+use crate::common::mysql::{MysqlBed, is_mysql, refused, run, run_all, start_server};
 
 /// Stored routines that swallow errors, and their callers. The table `notes` has a lock for each
 /// row, and `orders` one lock for all rows.
@@ -52,11 +52,8 @@ async fn bed() -> MysqlBed {
     let server = start_server(&["--log-bin-trust-function-creators=1"]);
     let mut bed = MysqlBed::on(Arc::new(server)).await;
     let mut admin = bed.admin().await;
-    for sql in ROUTINES {
-        run(&mut admin, sql).await.unwrap();
-    }
-    let database = &bed.database;
-    bed.rules = format!("[[guard]]\ntable = \"notes\"\nlock = \"{database}/notes/{{id}}\"\n");
+    run_all(&mut admin, &ROUTINES).await;
+    bed.add_rule("notes", "notes/{id}");
     bed.install().await;
     bed
 }
@@ -86,10 +83,9 @@ async fn no_handler_lets_a_refused_write_stay() {
             assert_eq!(contents(&bed).await, before, "{call}");
         }
         // A refusal by the fence fails only that statement, and the transaction can still commit.
-        run(&mut app, "begin").await.unwrap();
-        run(&mut app, "update free set v = 'kept'").await.unwrap();
+        run_all(&mut app, &["begin", "update free set v = 'kept'"]).await;
         assert_eq!(refused(run(&mut app, CALLS[0]).await).0, code);
-        run(&mut app, "commit").await.unwrap();
+        run_all(&mut app, &["commit"]).await;
         assert_eq!(bed.value("free").await, "kept");
         // MariaDB's `DO` statement discards errors, and so does a function that uses it.
         let _ = run(&mut app, "do delete_both(1)").await;
@@ -112,7 +108,7 @@ async fn no_handler_lets_a_write_past_a_missing_fence() {
         "rename table fence.session to fence.gone",
         "drop database fence",
     ] {
-        run(&mut admin, gone).await.unwrap();
+        run_all(&mut admin, &[gone]).await;
         for call in CALLS {
             assert!(run(&mut app, call).await.is_err(), "{gone}: {call}");
         }

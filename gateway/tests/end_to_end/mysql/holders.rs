@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use gateway::config::Upstream;
 use gateway::telemetry::findings::Severity;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
@@ -44,27 +43,20 @@ async fn paused_reader_is_ended_for_the_next_holder() {
     let bed = MysqlBed::new().await;
     let gateways = [bed.gateway().await, bed.gateway().await];
     for (round, hold) in (1..).zip(HOLDS) {
-        let mut old = bed
-            .holder(gateways[0].address, &[("orders/1", 10 * round)])
-            .await;
-        for sql in hold {
-            run(&mut old, sql).await.unwrap();
-        }
-        let mut new = bed
-            .holder(gateways[1].address, &[("orders/1", 10 * round + 1)])
-            .await;
+        let [older, newer] = [0, 1].map(|step| [("orders/1", 10 * round + step)]);
+        let mut old = bed.holder(gateways[0].address, &older).await;
+        run_all(&mut old, hold).await;
+        let mut new = bed.holder(gateways[1].address, &newer).await;
         // The newer holder's write hits these timeouts unless the gateway terminates the older
         // holder's connection.
         let deadline = "set lock_wait_timeout = 60, innodb_lock_wait_timeout = 60";
-        run(&mut new, deadline).await.unwrap();
+        run_all(&mut new, &[deadline]).await;
 
         run(&mut new, "update orders set v = 'next' where id = 1")
             .await
             .unwrap_or_else(|error| panic!("{hold:?}: {error}"));
         assert!(!is_connected(&mut old).await, "{hold:?}");
-        run(&mut new, "update orders set v = 'start'")
-            .await
-            .unwrap();
+        run_all(&mut new, &["update orders set v = 'start'"]).await;
     }
 }
 
@@ -74,7 +66,7 @@ async fn paused_transaction_with_an_unread_result_is_ended_for_the_next_holder()
     let gateway = bed.gateway().await;
     let rows: Vec<_> = (3..100).map(|id| format!("({id})")).collect();
     let insert = format!("insert into free (id) values {}", rows.join(", "));
-    run(&mut bed.admin().await, &insert).await.unwrap();
+    bed.sql(&insert).await;
     let present = |token| bed.present(&[("orders/1", token)]);
     let large = "select repeat(o.v, 200000) from orders o, free f for update";
     for (round, autocommit) in (1..).zip(["set autocommit = 0", "set autocommit = 1"]) {
@@ -97,12 +89,12 @@ async fn a_session_is_not_ended_for_the_ticket_of_an_earlier_transaction() {
     let write = "update orders set n = n + 1";
     let statements = ["set autocommit = 0", &unused, "commit", &current, write];
     run_all(&mut pooled, &statements).await;
-    run(&mut new, &present("orders/1", 5)).await.unwrap();
+    run_all(&mut new, &[&present("orders/1", 5)]).await;
     let waiter = new.id();
     let writing = tokio::spawn(async move { run(&mut new, write).await });
     bed.until_waiting(waiter).await;
 
-    run(&mut pooled, "commit").await.unwrap();
+    run_all(&mut pooled, &["commit"]).await;
     writing.await.unwrap().unwrap();
 }
 
@@ -115,17 +107,14 @@ async fn idle_pooled_connections_and_other_holders_are_not_ended() {
     // Two locks for one table do not fence each other, so the gateway waits for the other lock's
     // holder instead of terminating it.
     let mut other = bed.holder(gateway.address, &[("orders/2", 3)]).await;
-    run(&mut other, "begin").await.unwrap();
-    run(&mut other, "select * from orders for update")
-        .await
-        .unwrap();
+    run_all(&mut other, &["begin", "select * from orders for update"]).await;
     let mut new = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     let waiter = new.id();
     let write = "update orders set v = 'next' where id = 1";
     let writing = tokio::spawn(async move { run(&mut new, write).await });
     bed.until_waiting(waiter).await;
 
-    run(&mut other, "commit").await.unwrap();
+    run_all(&mut other, &["commit"]).await;
     writing.await.unwrap().unwrap();
     assert!(is_connected(&mut idle).await);
 }
@@ -135,57 +124,45 @@ async fn a_nowait_statement_of_the_next_holder_succeeds_at_once() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let mut old = bed.holder(gateway.address, &[("orders/1", 3)]).await;
-    run(&mut old, "begin").await.unwrap();
-    run(&mut old, "select * from orders for update")
-        .await
-        .unwrap();
+    run_all(&mut old, &["begin", "select * from orders for update"]).await;
     let mut new = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     let read = "select * from orders where id = 1 for update nowait";
-    run(&mut new, read).await.unwrap();
+    run_all(&mut new, &[read]).await;
     assert!(!is_connected(&mut old).await);
 }
 
 #[tokio::test]
 async fn a_holder_survives_a_time_zone_change() {
-    let bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     let first = bed.gateway().await;
     let mut holder = bed.holder(first.address, &[("orders/1", 3)]).await;
     let mut admin = bed.admin().await;
     for zone in ["+05:00", "-03:30"] {
         let set = format!("set global time_zone = '{zone}'");
-        run(&mut admin, &set).await.unwrap();
+        run_all(&mut admin, &[&set]).await;
         // The second gateway's connections use the new time zone.
         let second = bed.gateway().await;
         bed.holder(second.address, &[("stock/1", 3)]).await;
-        run(&mut holder, "update orders set v = 'x'").await.unwrap();
+        run_all(&mut holder, &["update orders set v = 'x'"]).await;
     }
 }
 
 #[tokio::test]
 async fn clients_are_admitted_when_the_servers_number_changes() {
-    let bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     // This gateway keeps a single admin connection, opened before the test changes the server's
     // `server_id`.
-    let first = bed.gateway_with(|config| {
-        let Upstream::Mysql(mysql) = &mut config.upstream else {
-            panic!("not MariaDB")
-        };
-        mysql.admin_connections = 1;
-    });
-    let first = first.await;
+    let first = bed.gateway_where(|it| it.admin_connections = 1).await;
     let mut holder = bed.holder(first.address, &[("orders/1", 3)]).await;
     let mut admin = bed.admin().await;
-    run(&mut admin, "set global server_id = 9").await.unwrap();
+    run_all(&mut admin, &["set global server_id = 9"]).await;
     let second = bed.gateway().await;
     for (gateway, token) in [(&first, 4), (&second, 5), (&first, 6)] {
         let mut new = bed.holder(gateway.address, &[("orders/1", token)]).await;
-        run(&mut new, "update orders set v = 'x'").await.unwrap();
+        run_all(&mut new, &["update orders set v = 'x'"]).await;
     }
-    assert!(
-        run(&mut holder, "update orders set v = 'late'")
-            .await
-            .is_err()
-    );
+    let late = run(&mut holder, "update orders set v = 'late'").await;
+    assert!(late.is_err());
 }
 
 /// Server defaults for new connections that would break the fence's procedures.
@@ -199,16 +176,12 @@ const SETTINGS: [&str; 5] = [
 
 #[tokio::test]
 async fn global_defaults_do_not_break_admin_connections() {
-    let bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     let mut admin = bed.admin().await;
     for (token, setting) in (1..).zip(SETTINGS) {
-        run(&mut admin, &format!("set global {setting}"))
-            .await
-            .unwrap();
+        run_all(&mut admin, &[&format!("set global {setting}")]).await;
         bed.install().await;
-        let findings = gateway::backend::mysql::check::check(&bed.mysql())
-            .await
-            .unwrap();
+        let findings = bed.checked().await;
         let problem = findings.iter().find(|f| f.severity == Severity::Problem);
         assert_eq!(problem, None, "{setting}");
         let gateway = bed.gateway().await;
@@ -220,25 +193,23 @@ async fn global_defaults_do_not_break_admin_connections() {
 
 #[tokio::test]
 async fn table_locks_do_not_block_admission_after_restart() {
-    let mut bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
+    let mut bed = MysqlBed::alone().await;
     let locks = [
         &["lock tables orders write"][..],
         &["set autocommit = 0", "lock tables orders write"],
     ];
     for lock in locks {
-        let server = std::sync::Arc::get_mut(&mut bed.server).unwrap();
+        let server = bed.own_server();
         server.stop();
         server.run().unwrap();
         let gateway = bed.gateway().await;
         let mut stray = bed.app(&gateway).await;
-        for sql in lock {
-            run(&mut stray, sql).await.unwrap();
-        }
+        run_all(&mut stray, lock).await;
         let mut new = bed
             .try_holder(gateway.address, &[("stock/1", 3)])
             .await
             .unwrap_or_else(|error| panic!("{lock:?}: {error}"));
-        run(&mut new, "update stock set v = 'x'").await.unwrap();
+        run_all(&mut new, &["update stock set v = 'x'"]).await;
     }
 }
 
@@ -258,54 +229,37 @@ async fn wait_for(replica: &mut Conn, table: &str) {
 #[tokio::test]
 async fn replication_survives_a_new_era_after_restarts_mariadb_only() {
     require_mariadb("its statements for replication differ");
-    let flags = |id: u32| {
-        [
-            format!("--server-id={id}"),
-            "--binlog-format=ROW".to_owned(),
-        ]
-    };
-    let [one, two] = [1, 2].map(|id| {
-        let flags = flags(id);
-        start_server(&flags.each_ref().map(String::as_str))
-    });
-    let mut replica_server = two;
+    let start = |id: &str| start_server(&[id, "--binlog-format=ROW"]);
+    let (one, mut replica_server) = (start("--server-id=1"), start("--server-id=2"));
     let mut replica = connect(&replica_server.url("root", "mysql")).await;
     let mut primary = connect(&one.url("root", "mysql")).await;
-    run(&mut primary, "create user copier identified by 'c'")
-        .await
-        .unwrap();
-    run(&mut primary, "grant replication slave on *.* to copier")
-        .await
-        .unwrap();
+    run_all(&mut primary, &["create user copier identified by 'c'"]).await;
+    run_all(&mut primary, &["grant replication slave on *.* to copier"]).await;
     let follow = format!(
         "change master to master_host = '127.0.0.1', master_port = {}, master_user = 'copier', \
          master_password = 'c', master_use_gtid = slave_pos, master_ssl = 0, \
          master_connect_retry = 1",
         one.port()
     );
-    for sql in ["reset master", follow.as_str(), "start slave"] {
-        run(&mut replica, sql).await.unwrap();
-    }
+    let statements = ["reset master", follow.as_str(), "start slave"];
+    run_all(&mut replica, &statements).await;
     let mut bed = MysqlBed::on(std::sync::Arc::new(one)).await;
-    let primary = std::sync::Arc::get_mut(&mut bed.server).unwrap();
+    let primary = bed.own_server();
     primary.stop();
     primary.run().unwrap();
     // The fence records the restart. Its next updates refer to rows that the replica has lost.
     let mut admin = bed.admin().await;
-    for sql in [
+    let statements = [
         "call fence.identify(connection_id())",
         "create table mark_one (id int)",
-    ] {
-        run(&mut admin, sql).await.unwrap();
-    }
+    ];
+    run_all(&mut admin, &statements).await;
     wait_for(&mut replica, "mark_one").await;
     drop(replica);
     replica_server.stop();
     replica_server.run().unwrap();
     bed.begin_era().await;
-    run(&mut admin, "create table mark_two (id int)")
-        .await
-        .unwrap();
+    run_all(&mut admin, &["create table mark_two (id int)"]).await;
     let mut replica = connect(&replica_server.url("root", "mysql")).await;
     wait_for(&mut replica, "mark_two").await;
 }
@@ -322,10 +276,7 @@ async fn many_lock_waiters_do_not_delay_admission() {
     });
     let gateway = gateway.await;
     let mut admin = bed.admin().await;
-    run(&mut admin, "begin").await.unwrap();
-    run(&mut admin, "select * from orders for update")
-        .await
-        .unwrap();
+    run_all(&mut admin, &["begin", "select * from orders for update"]).await;
     let mut waiting = tokio::task::JoinSet::new();
     for number in 0..WAITING {
         let lock = format!("orders/{number}");
@@ -334,11 +285,10 @@ async fn many_lock_waiters_do_not_delay_admission() {
     }
     until(async || bed.lock_waiters().await.len() == WAITING).await;
     let mut old = bed.holder(gateway.address, &[("stock/1", 3)]).await;
-    run(&mut old, "begin").await.unwrap();
-    run(&mut old, "update stock set v = 'old'").await.unwrap();
+    run_all(&mut old, &["begin", "update stock set v = 'old'"]).await;
     let mut new = bed.holder(gateway.address, &[("stock/1", 4)]).await;
-    run(&mut new, "update stock set v = 'new'").await.unwrap();
-    run(&mut admin, "commit").await.unwrap();
+    run_all(&mut new, &["update stock set v = 'new'"]).await;
+    run_all(&mut admin, &["commit"]).await;
     for written in in_time(waiting.join_all()).await {
         written.unwrap();
     }

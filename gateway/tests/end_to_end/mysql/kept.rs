@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use gateway::config::Upstream;
 use mysql_async::Conn;
 use mysql_async::consts::StatusFlags;
 use mysql_async::prelude::Queryable;
@@ -136,11 +135,7 @@ async fn connections_under_one_lock_need_no_further_admission() {
 async fn a_kept_ticket_needs_no_call_and_shares_a_round_trip_with_begin() {
     let bed = MysqlBed::alone().await;
     let stall = Stall::start(([127, 0, 0, 1], bed.mysql().port).into()).await;
-    let gateway = bed.gateway_with(|config| {
-        if let Upstream::Mysql(mysql) = &mut config.upstream {
-            mysql.port = stall.address.port();
-        }
-    });
+    let gateway = bed.gateway_where(|it| it.port = stall.address.port());
     let gateway = gateway.await;
     let mut app = RawMysql::connect(gateway.address, &bed.database, 0).await;
     let set = &bed.present(&[("orders/1", 5)]);
@@ -197,18 +192,15 @@ async fn a_kept_registration_serves_no_work_without_a_ticket() {
     ] {
         let mut app = bed.app(&gateway).await;
         transact(&mut app, set).await;
-        run(&mut app, before).await.unwrap();
+        run_all(&mut app, &[before]).await;
         // The driver does not report the error of every result, so the writes are counted below.
         let _ = run(&mut app, write).await;
         let _ = app.ping().await;
         run_all(&mut app, &["commit"]).await;
         let writes = number(&mut app, "select n from orders where id = 1").await;
         assert_eq!(writes, 1, "{write:.60}");
-        run_all(
-            &mut app,
-            &["commit", set, "update orders set n = 0", "commit"],
-        )
-        .await;
+        let undo = ["commit", set, "update orders set n = 0", "commit"];
+        run_all(&mut app, &undo).await;
     }
     let mut app = bed.app(&gateway).await;
     transact(&mut app, set).await;
@@ -226,11 +218,8 @@ async fn a_deferred_begin_opens_a_transaction_for_any_next_statement() {
     let write = "update free set v = 'lost'";
     for next in [set, other, write, "select 1", "begin"] {
         let mut app = bed.app(&gateway).await;
-        run_all(
-            &mut app,
-            &["set sql_mode = 'NO_BACKSLASH_ESCAPES'", set, WRITE, "begin"],
-        )
-        .await;
+        let opening = ["set sql_mode = 'NO_BACKSLASH_ESCAPES'", set, WRITE, "begin"];
+        run_all(&mut app, &opening).await;
         let expected = StatusFlags::SERVER_STATUS_IN_TRANS
             | StatusFlags::SERVER_STATUS_AUTOCOMMIT
             | StatusFlags::SERVER_STATUS_NO_BACKSLASH_ESCAPES;

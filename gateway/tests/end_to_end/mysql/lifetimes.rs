@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use super::conversations::client::{Client, Command, Outcome, Sql};
 use super::conversations::statements::{FALSE_ENDS, Syntax};
-use super::conversations::without_rules;
+use super::without_rules::serve;
 use crate::common::mysql::{CLEAR, MysqlBed, number, run_all, start_server};
 use crate::common::{Running, in_time, until};
 
@@ -130,10 +130,8 @@ async fn a_yielding_connection_keeps_its_named_locks_or_gets_an_error() {
     let mut admin = scene.bed.admin().await;
     let other = scene.bed.present(&[("other", 1)]);
     for (token, next) in [(10, CLEAR), (20, &other), (30, "do 1")] {
-        let (mut worker, name) = (
-            scene.holder(token).await,
-            format!("concat(database(), {token})"),
-        );
+        let mut worker = scene.holder(token).await;
+        let name = format!("concat(database(), {token})");
         succeed(&mut worker, &[&format!("do get_lock({name}, 0)"), WRITE]).await;
         scene.overtake(token + 1).await;
         let outcome = worker.query(next).await;
@@ -211,7 +209,7 @@ async fn a_successor_spares_a_borrower_whose_prepare_waits_for_an_alter() {
     let prepare = Command::Prepare(Sql("select * from wide".into()));
     borrower.send([&prepare]).await;
     scene.until_state(&borrower, waiting).await;
-    let other = scene.bed.gateway_with(without_rules).await;
+    let other = serve(&scene.bed).await;
     run_all(&mut scene.bed.app(&other).await, &[&scene.ticket(2)]).await;
     run_all(&mut reader, &["commit"]).await;
     assert_eq!(borrower.answer(&prepare).await.outcome(), Outcome::Done);
@@ -231,7 +229,7 @@ impl Scene {
     }
 
     async fn on(bed: MysqlBed) -> Scene {
-        let gateway = bed.gateway_with(without_rules).await;
+        let gateway = serve(&bed).await;
         Scene { bed, gateway }
     }
 
@@ -242,14 +240,8 @@ impl Scene {
 
     /// Connects such a client with a start-up ticket.
     async fn holder(&self, token: u64) -> Client {
-        let ticket = self.bed.tickets(&[("job", token)]);
-        Client::connect_with(
-            self.gateway.address,
-            &self.bed.database,
-            true,
-            Some(&ticket),
-        )
-        .await
+        let (address, ticket) = (self.gateway.address, self.bed.tickets(&[("job", token)]));
+        Client::connect_with(address, &self.bed.database, true, Some(&ticket)).await
     }
 
     fn ticket(&self, token: u64) -> String {

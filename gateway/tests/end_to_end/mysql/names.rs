@@ -11,7 +11,7 @@ use gateway::telemetry::findings::Severity;
 use tokio::net::TcpListener;
 
 use crate::common::mysql::{MysqlBed, refused, run, run_all};
-use crate::common::{Running, until, verifier};
+use crate::common::{GatewayConfig, Running, until, verifier};
 
 /// The locks of rules, each with the lock that covers row 1.
 const LOCKS: [(&str, &str); 5] = [
@@ -26,15 +26,16 @@ const LOCKS: [(&str, &str); 5] = [
 async fn guarded(mut bed: MysqlBed) -> MysqlBed {
     for (at, (lock, _)) in LOCKS.iter().enumerate() {
         let create = format!("create table `odd {at}` like orders");
-        run_all(&mut bed.admin().await, &[&create]).await;
-        let lock = toml::Value::from(bed.lock(lock));
-        bed.rules += &format!("[[guard]]\ntable = \"odd {at}\"\nlock = {lock}\n");
+        bed.sql(&create).await;
+        let rules = GatewayConfig::parse(&bed.rules);
+        let rules = rules.with_guard(&format!("odd {at}"), &bed.lock(lock));
+        bed.rules = rules.to_string();
     }
     bed
 }
 
 async fn assert_passes_check(bed: &MysqlBed) {
-    let findings = check(&bed.mysql()).await.unwrap();
+    let findings = bed.checked().await;
     let is_fine = findings.iter().all(|it| it.severity == Severity::Note);
     assert!(is_fine, "{findings:#?}");
 }
@@ -85,12 +86,9 @@ async fn the_script_passes_the_check_whatever_the_clients_encoding_mariadb_only(
         .spawn()
         .unwrap();
     let script = install::sql(&bed.mysql());
-    client
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(script.as_bytes())
-        .unwrap();
+    let mut input = client.stdin.take().unwrap();
+    input.write_all(script.as_bytes()).unwrap();
+    drop(input);
     assert!(client.wait().unwrap().success());
     assert_passes_check(&bed).await;
 }

@@ -2,7 +2,6 @@
 //! command-line client, and malformed input.
 
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::Arc;
 
 use gateway::config::{Upstream, UpstreamTls};
@@ -11,11 +10,11 @@ use mysql_async::{ChangeUserOpts, Conn, Opts, OptsBuilder, SslOpts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::certificate;
 use crate::common::mysql::{
     MysqlBed, connect, refused, require_mariadb, run, run_all, start_server_with, try_connect,
 };
 use crate::common::mysql_raw::{DEPRECATE_EOF, RawMysql, command, packet, query, read_packet};
+use crate::common::{certificate, tests};
 
 /// Returns commands of every kind whose responses do not depend on the connection.
 fn exchanges() -> Vec<Vec<u8>> {
@@ -182,10 +181,7 @@ async fn a_ticket_is_taken_only_in_a_statement_of_its_own() {
     // The server keeps the ticket variable, so the client can read it back. It may be set along
     // with other variables, because frameworks set up a session in one statement.
     let among = present.replace("set ", "set sql_mode = 'ANSI_QUOTES', ") + ", @a = 1";
-    run(&mut app, &among).await.unwrap();
-    run(&mut app, "update orders set v = 'among'")
-        .await
-        .unwrap();
+    run_all(&mut app, &[&among, "update orders set v = 'among'"]).await;
     let kept: Option<String> = app
         .query_first("select @fence_transaction_ticket")
         .await
@@ -203,30 +199,20 @@ async fn a_reset_and_a_change_of_user_take_a_transactions_tickets_away() {
     let gateway = bed.gateway().await;
     let (mut app, present) = (bed.app(&gateway).await, bed.present(&[("orders/1", 3)]));
     run_all(&mut app, &["begin", &present]).await;
-    run(&mut app, "update orders set v = 'x'").await.unwrap();
+    run_all(&mut app, &["update orders set v = 'x'"]).await;
     assert!(app.reset().await.unwrap());
-    let again = run(&mut app, &format!("use {}", bed.database)).await;
-    again.unwrap();
-    assert_eq!(
-        refused(run(&mut app, "update orders set v = 'y'").await).0,
-        "FN002"
-    );
+    run_all(&mut app, &[&format!("use {}", bed.database)]).await;
+    let unticketed = "update orders set v = 'y'";
+    assert_eq!(refused(run(&mut app, unticketed).await).0, "FN002");
     run_all(&mut app, &["begin", &present, "update orders set v = 'z'"]).await;
     let native = ChangeUserOpts::default()
         .with_user(Some("native".into()))
         .with_pass(Some("pencil".into()))
         .with_db_name(Some(bed.database.clone()));
     app.change_user(native).await.unwrap();
-    let user: String = app
-        .query_first("select current_user()")
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(user, "native@%");
-    assert_eq!(
-        refused(run(&mut app, "update orders set v = 'y'").await).0,
-        "FN002"
-    );
+    let user = app.query_first::<String, _>("select current_user()").await;
+    assert_eq!(user.unwrap().unwrap(), "native@%");
+    assert_eq!(refused(run(&mut app, unticketed).await).0, "FN002");
     run_all(&mut app, &["begin", &present, "update orders set v = 'w'"]).await;
     let root = ChangeUserOpts::default()
         .with_user(Some("root".into()))
@@ -236,42 +222,14 @@ async fn a_reset_and_a_change_of_user_take_a_transactions_tickets_away() {
     assert!(run(&mut app, "update orders set v = 'v'").await.is_err());
 }
 
-#[tokio::test]
-async fn logins_are_relayed_and_may_carry_a_ticket() {
-    let bed = MysqlBed::new().await;
-    let gateway = bed.gateway().await;
-    connect(&bed.url("native:pencil", gateway.address)).await;
-    assert_eq!(
-        refused(try_connect(&bed.url("native:eraser", gateway.address)).await).0,
-        "28000"
-    );
-    let (code, message) = refused(try_connect(&bed.url("root", gateway.address)).await);
-    assert!(code == "28000" && message.contains("fence"), "{message}");
-    let allowed = bed
-        .gateway_with(|config| {
-            if let Upstream::Mysql(mysql) = &mut config.upstream {
-                mysql.allow_superusers = true;
-            }
-        })
-        .await;
-    connect(&bed.url("root", allowed.address)).await;
-    let login = async |token| {
-        bed.try_holder(gateway.address, &[("orders/1", token)])
-            .await
-    };
-    let mut holder = login(7).await.unwrap();
-    run(&mut holder, "update orders set v = 'attribute'")
-        .await
-        .unwrap();
-    assert_eq!(refused(login(6).await).0, "FN001");
-}
+tests!(Mysql => crate::scenarios::start_up_tickets: logins_are_relayed_and_may_carry_a_ticket);
 
 #[tokio::test]
 async fn accounts_with_rights_on_the_fence_are_refused() {
-    let bed = MysqlBed::on(Arc::new(start_server_with(&[], &[]))).await;
+    let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
     let mut admin = bed.admin().await;
-    for sql in [
+    let statements = [
         "create user reader, by_pattern, by_table, by_role",
         "create role keeper",
         "grant select on `%`.* to reader, by_pattern, by_table, by_role",
@@ -279,9 +237,8 @@ async fn accounts_with_rights_on_the_fence_are_refused() {
         "grant update on fence.session to by_table",
         "grant delete on fence.* to keeper",
         "grant keeper to by_role",
-    ] {
-        run(&mut admin, sql).await.unwrap();
-    }
+    ];
+    run_all(&mut admin, &statements).await;
     for account in ["by_pattern", "by_table", "by_role"] {
         let (code, message) = refused(try_connect(&bed.url(account, gateway.address)).await);
         let is_explained = message.contains("rights on the schema fence");
@@ -315,7 +272,7 @@ async fn clients_fall_back_to_no_compression() {
         .prefer_socket(false)
         .compression(mysql_async::Compression::best());
     let mut app = Conn::new(opts).await.unwrap();
-    run(&mut app, "select 1").await.unwrap();
+    run_all(&mut app, &["select 1"]).await;
 }
 
 #[tokio::test]
@@ -355,7 +312,7 @@ async fn either_leg_may_be_encrypted() {
                 .connect_attribute("fence_ticket", bed.tickets(&[("orders/1", 3)]))
                 .ssl_opts(to_clients.then_some(tls));
             let mut app = Conn::new(opts).await.unwrap();
-            run(&mut app, "update orders set v = 'tls'").await.unwrap();
+            run_all(&mut app, &["update orders set v = 'tls'"]).await;
             let sql = "show session status like 'Ssl_cipher'";
             let (_, cipher): (String, String) = app.query_first(sql).await.unwrap().unwrap();
             assert_eq!(!cipher.is_empty(), to_server != UpstreamTls::Disable);
@@ -391,37 +348,20 @@ async fn a_first_login_works_over_the_self_signed_certificate() {
 async fn the_command_line_client_can_present_a_ticket() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let port = gateway.address.port().to_string();
-    let client = |statements: String| {
-        let (port, database) = (port.clone(), bed.database.clone());
-        tokio::task::spawn_blocking(move || {
-            let out = Command::new("mariadb")
-                .args([
-                    "--no-defaults",
-                    "-h",
-                    "127.0.0.1",
-                    "-P",
-                    &port,
-                    "-u",
-                    "app",
-                    &database,
-                ])
-                .args(["-N", "-e", &statements])
-                .output()
-                .expect("the client is needed: run `apt-get install mariadb-client`");
-            let text = [out.stdout, out.stderr].concat();
-            (
-                out.status.success(),
-                String::from_utf8_lossy(&text).into_owned(),
-            )
-        })
+    let port = format!("--port={}", gateway.address.port());
+    let client = async |statements: &str| {
+        let mut client = tokio::process::Command::new("mariadb");
+        client.args(["--no-defaults", "-h", "127.0.0.1", &port, "-u", "app"]);
+        client.args([bed.database.as_str(), "-N", "-e", statements]);
+        let out = client.output().await;
+        let out = out.expect("the client is needed: run `apt-get install mariadb-client`");
+        let text = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
+        (out.status.success(), text)
     };
     let write = "update orders set v = 'cli' where id = 1; select v from orders where id = 1";
-    let (done, text) = client(format!("{}; {write}", bed.present(&[("orders/1", 3)])))
-        .await
-        .unwrap();
+    let (done, text) = client(&format!("{}; {write}", bed.present(&[("orders/1", 3)]))).await;
     assert!(done && text.contains("cli"), "{text}");
-    let (done, text) = client(write.to_owned()).await.unwrap();
+    let (done, text) = client(write).await;
     assert!(!done && text.contains("ERROR 1644 (FN002)"), "{text}");
 }
 
@@ -461,7 +401,7 @@ async fn hostile_bytes_end_their_own_session_and_no_other() {
         let mut rest = Vec::new();
         let _ = raw.stream.read_to_end(&mut rest).await;
     }
-    run(&mut bystander, "select * from orders").await.unwrap();
+    run_all(&mut bystander, &["select * from orders"]).await;
 }
 
 #[tokio::test]
@@ -481,13 +421,7 @@ async fn a_malformed_greeting_gives_the_client_an_error() {
                 let _ = stream.shutdown().await;
             }
         });
-        let gateway = bed
-            .gateway_with(|config| {
-                if let Upstream::Mysql(mysql) = &mut config.upstream {
-                    mysql.port = port;
-                }
-            })
-            .await;
+        let gateway = bed.gateway_where(|it| it.port = port).await;
         let (code, message) = refused(try_connect(&bed.url("app", gateway.address)).await);
         assert!(
             code.starts_with("08") || code == "HY000",
@@ -502,23 +436,18 @@ async fn a_gateway_that_is_paused_or_killed_does_no_harm() {
     let bed = MysqlBed::new().await;
     let (first, second) = (bed.gateway_process(), bed.gateway().await);
     let mut old = bed.holder(first.address, &[("orders/1", 3)]).await;
-    run(&mut old, "begin").await.unwrap();
-    run(&mut old, "update orders set v = 'old'").await.unwrap();
+    run_all(&mut old, &["begin", "update orders set v = 'old'"]).await;
     first.signal(Signal::STOP);
     // The paused gateway cannot end its session's open transaction, so the database does.
     let mut new = bed.holder(second.address, &[("orders/1", 4)]).await;
-    run(&mut new, "update orders set v = 'new'").await.unwrap();
+    run_all(&mut new, &["update orders set v = 'new'"]).await;
     first.signal(Signal::CONT);
     assert!(run(&mut old, "commit").await.is_err());
     assert_eq!(bed.value("orders").await, "new");
     let mut stale = connect(&bed.url("app", first.address)).await;
-    assert_eq!(
-        refused(run(&mut stale, &bed.present(&[("orders/1", 3)])).await).0,
-        "FN001"
-    );
+    let present = bed.present(&[("orders/1", 3)]);
+    assert_eq!(refused(run(&mut stale, &present).await).0, "FN001");
     drop(first);
     assert!(run(&mut stale, "do 1").await.is_err());
-    run(&mut new, "update orders set v = 'newer'")
-        .await
-        .unwrap();
+    run_all(&mut new, &["update orders set v = 'newer'"]).await;
 }

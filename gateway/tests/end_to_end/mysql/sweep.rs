@@ -23,28 +23,20 @@ async fn insert_marks(bed: &MysqlBed, count: u64) {
         let row = |token| format!("('{prefix}/{token}', {token}, {token}, {era})");
         let rows: Vec<String> = tokens.iter().map(row).collect();
         let insert = format!("insert into fence.hw values {}", rows.join(","));
-        run(&mut admin, &insert).await.unwrap();
+        run_all(&mut admin, &[&insert]).await;
     }
 }
 
 async fn remove(admin: &mut Conn, lock: &str, token: u64) -> i64 {
-    number(
-        admin,
-        &format!("call fence.remove_marks('{token:020}{lock}\\n')"),
-    )
-    .await
+    let call = format!("call fence.remove_marks('{token:020}{lock}\\n')");
+    number(admin, &call).await
 }
 
 #[tokio::test]
 async fn sweep_is_invisible_to_holders_and_stale_tickets() {
     let mut bed = MysqlBed::alone().await;
-    bed.cell = granted(
-        &[
-            (&bed.lock("orders/session"), 3),
-            (&bed.lock("orders/pool"), 4),
-        ],
-        0,
-    );
+    let [session, pool] = ["orders/session", "orders/pool"].map(|it| bed.lock(it));
+    bed.cell = granted(&[(&session, 3), (&pool, 4)], 0);
     let quiet = bed.gateway().await;
     let mut session = bed.holder(quiet.address, &[("orders/session", 3)]).await;
     let (mut pooled, present) = (bed.app(&quiet).await, bed.present(&[("orders/pool", 4)]));
@@ -64,18 +56,15 @@ async fn sweep_is_invisible_to_holders_and_stale_tickets() {
         let stale = bed.present(&[("orders/old/2000", token)]);
         assert_eq!(code(&mut pooled, &stale).await, "FN001");
     }
-    run_all(
-        &mut pooled,
-        &[&bed.present(&[("orders/old/2000", 3501)]), WRITE],
-    )
-    .await;
+    let current = bed.present(&[("orders/old/2000", 3501)]);
+    run_all(&mut pooled, &[&current, WRITE]).await;
 
     // A gateway that starts after the sweep must not mistake the removed marks for data loss.
     drop(bed.app(&bed.gateway().await).await);
     assert_eq!(bed.boot().await, boot);
-    let findings = gateway::backend::mysql::check::check(&bed.mysql()).await;
-    let is_problem = |it: &gateway::telemetry::findings::Finding| it.severity == Severity::Problem;
-    assert_eq!(findings.unwrap().into_iter().find(is_problem), None);
+    let findings = bed.checked().await;
+    let problem = findings.iter().find(|it| it.severity == Severity::Problem);
+    assert_eq!(problem, None);
 }
 
 #[tokio::test]
@@ -83,40 +72,31 @@ async fn only_marks_that_decide_nothing_are_removed() {
     let bed = MysqlBed::alone().await;
     insert_marks(&bed, 1).await;
     let (mut admin, lock) = (bed.admin().await, bed.lock("orders/old/1001"));
-    run(&mut admin, "call fence.raise_horizon(1000)")
-        .await
-        .unwrap();
+    run_all(&mut admin, &["call fence.raise_horizon(1000)"]).await;
     assert_eq!(
         remove(&mut admin, &lock, 1001).await,
         0,
         "above the horizon"
     );
-    run(&mut admin, "call fence.raise_horizon(2000)")
-        .await
-        .unwrap();
+    run_all(&mut admin, &["call fence.raise_horizon(2000)"]).await;
     assert_eq!(remove(&mut admin, &lock, 1000).await, 0, "another token");
     let era = number(&mut admin, ERA).await;
     let seed = |token: u64| format!("call fence.seed({era}, '{lock}', {token})");
-    run(&mut admin, &seed(1001)).await.unwrap();
+    run_all(&mut admin, &[&seed(1001)]).await;
     assert_eq!(remove(&mut admin, &lock, 1001).await, 0, "of this era");
     // Requesting a lower horizon must leave the fence's horizon unchanged.
-    run(&mut admin, "call fence.raise_horizon(5)")
-        .await
-        .unwrap();
+    run_all(&mut admin, &["call fence.raise_horizon(5)"]).await;
     let mut locker = bed.admin().await;
     let hold = format!("select * from fence.hw where lck = '{lock}' for update");
     run_all(&mut locker, &["begin", &hold]).await;
     assert_eq!(remove(&mut admin, &lock, 1001).await, 0, "locked");
-    run(&mut locker, "commit").await.unwrap();
+    run_all(&mut locker, &["commit"]).await;
     assert_eq!(remove(&mut admin, &lock, 1001).await, 1);
     // Simulate a paused gateway that restores a mark using a confirmation that the cell gave before
     // the sweep. This must have no effect.
-    run(&mut admin, &seed(900)).await.unwrap();
+    run_all(&mut admin, &[&seed(900)]).await;
     assert_eq!(number(&mut admin, MARKS).await, 0);
-    assert_eq!(
-        number(&mut admin, "select count(*) from fence.era").await,
-        3
-    );
+    assert_eq!(bed.sql("select count(*) from fence.era").await, ["3"]);
 }
 
 #[tokio::test]
@@ -124,7 +104,7 @@ async fn an_era_that_began_without_the_lock_service_is_swept() {
     let bed = MysqlBed::alone().await;
     let mut admin = bed.admin().await;
     let unset = format!("update fence.era set horizon = {}", i64::MAX);
-    run(&mut admin, &unset).await.unwrap();
+    run_all(&mut admin, &[&unset]).await;
     let era = number(&mut admin, ERA).await;
     insert_marks(&bed, 10).await;
     let sweeping = bed.sweeping_gateway().await;
@@ -133,7 +113,7 @@ async fn an_era_that_began_without_the_lock_service_is_swept() {
     // Simulate a paused gateway that sets a horizon which it obtained before the swept tokens were
     // granted.
     let late = format!("call fence.set_horizon({era}, 500)");
-    run(&mut admin, &late).await.unwrap();
+    run_all(&mut admin, &[&late]).await;
     let stale = bed.present(&[("orders/old/1005", 1000)]);
     assert_eq!(code(&mut bed.app(&sweeping).await, &stale).await, "FN001");
 }
@@ -149,10 +129,8 @@ async fn admission_during_a_sweep_sees_the_new_horizon() {
     let admit = format!("call fence.admit('{lock}', '900', 1, {id}, {boot}, 1, 600)");
     let admitting = tokio::spawn(async move { waiter.query_first::<Row, _>(admit).await });
     bed.until_waiting(id).await;
-    run(&mut bed.admin().await, "call fence.raise_horizon(2000)")
-        .await
-        .unwrap();
-    run(&mut sweeper, "commit").await.unwrap();
+    bed.sql("call fence.raise_horizon(2000)").await;
+    run_all(&mut sweeper, &["commit"]).await;
     let answer: Option<String> = admitting.await.unwrap().unwrap().unwrap().get(0);
     assert_eq!(answer.as_deref(), Some("unknown"));
 }
@@ -167,11 +145,8 @@ async fn registrations_of_a_killed_gateway_are_swept() {
     drop(killed);
     let (_sweeping, mut admin) = (bed.sweeping_gateway().await, bed.admin().await);
     until(async || number(&mut admin, MARKS).await == 2).await;
-    assert_eq!(
-        number(&mut admin, "select count(*) from fence.session").await,
-        1
-    );
-    run(&mut alive, WRITE).await.unwrap();
+    assert_eq!(bed.sql("select count(*) from fence.session").await, ["1"]);
+    run_all(&mut alive, &[WRITE]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -179,11 +154,7 @@ async fn registrations_of_a_killed_gateway_are_swept() {
 async fn a_million_marks_leave_less_than_ten_megabytes() {
     let bed = MysqlBed::on(start_server(&["--skip-log-bin"]).into()).await;
     let mut admin = bed.admin().await;
-    let directory: String = admin
-        .query_first("select @@datadir")
-        .await
-        .unwrap()
-        .unwrap();
+    let directory = bed.sql("select @@datadir").await.remove(0);
     let sizes = async |admin: &mut Conn| {
         run(admin, "analyze table fence.hw").await.unwrap();
         let pages = "select clustered_index_size * @@innodb_page_size from mysql.innodb_table_stats

@@ -1,10 +1,9 @@
 //! Tenants of a pattern are restored and created while the gateway serves the others.
 
-use gateway::backend::mysql::check::check;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
-use crate::common::mysql::{MysqlBed, code, connect, number, run, run_all};
+use crate::common::mysql::{MysqlBed, code, connect, number, run_all};
 use crate::common::until;
 
 const TABLE: &str = "create table bills (id int primary key)";
@@ -49,11 +48,11 @@ async fn a_tenant_without_its_guard_stops_no_other_tenant() {
     assert_eq!(code(&mut restored, write).await, "FN004");
 
     for trigger in dumped_triggers(&mut admin).await {
-        run(&mut admin, &trigger).await.unwrap();
+        run_all(&mut admin, &[&trigger]).await;
     }
     until(async || code(&mut restored, write).await == "FN002").await;
     run_all(&mut restored, &[&ticket, write]).await;
-    run(&mut other, "commit").await.unwrap();
+    run_all(&mut other, &["commit"]).await;
     assert_eq!(number(&mut admin, "select count(*) from bills").await, 3);
 }
 
@@ -82,7 +81,7 @@ async fn each_tenant_adds_the_same_work_to_a_check() {
         let mut least = i64::MAX;
         for _ in 0..5 {
             let before = rows_written(&mut admin).await;
-            let findings = check(&bed.mysql()).await.unwrap();
+            let findings = bed.checked().await;
             assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
             least = least.min(rows_written(&mut admin).await - before);
         }

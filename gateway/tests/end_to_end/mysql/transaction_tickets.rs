@@ -18,28 +18,17 @@ async fn tickets_end_with_their_transaction() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let set = &bed.present(&[("orders/1", 5)]);
+    let create = "create table made (id int primary key)";
     let cases: [&[&str]; 10] = [
         &["begin", set, WRITE, WRITE, "commit"],
         &[set, "set names utf8mb4", "begin", WRITE, "rollback"],
         &[set, WRITE],
         &[set, "rollback"],
-        &[
-            "set autocommit = 0",
-            set,
-            "select now()",
-            WRITE,
-            WRITE,
-            "commit",
-        ],
-        &["set autocommit = 0", set, WRITE, "set autocommit = 1"],
+        &[MANUAL, set, "select now()", WRITE, WRITE, "commit"],
+        &[MANUAL, set, WRITE, "set autocommit = 1"],
         &["begin", set, WRITE, "commit and chain"],
         &["begin", set, WRITE, "begin"],
-        &[
-            "begin",
-            set,
-            WRITE,
-            "create table made (id int primary key)",
-        ],
+        &["begin", set, WRITE, create],
         &[
             "begin",
             "savepoint a",
@@ -54,7 +43,7 @@ async fn tickets_end_with_their_transaction() {
         let mut app = bed.app(&gateway).await;
         run_all(&mut app, statements).await;
         assert_eq!(code(&mut app, WRITE).await, "FN002", "{statements:?}");
-        run(&mut app, "rollback").await.unwrap();
+        run_all(&mut app, &["rollback"]).await;
     }
 }
 
@@ -64,7 +53,7 @@ async fn only_a_gateway_reports_accepted_tickets() {
     let gateway = bed.gateway().await;
     let set = bed.present(&[("orders/1", 5), ("stock/1", 6)]);
     for (mut conn, accepted) in [(bed.app(&gateway).await, 2), (bed.bypass().await, 0)] {
-        run(&mut conn, &set).await.unwrap();
+        run_all(&mut conn, &[&set]).await;
         assert_eq!(conn.affected_rows(), accepted);
     }
 }
@@ -103,7 +92,7 @@ async fn a_deadlock_ends_the_victims_tickets() {
     );
     assert_eq!(refused(victim).0, "40001");
     survivor.unwrap();
-    run(&mut other, "rollback").await.unwrap();
+    run_all(&mut other, &["rollback"]).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
 }
 
@@ -113,16 +102,13 @@ async fn a_transactions_tickets_add_to_the_start_up_tickets() {
     let gateway = bed.gateway().await;
     let mut app = bed.holder(gateway.address, &[("stock/1", 4)]).await;
     let set = bed.present(&[("orders/1", 5)]);
-    run_all(
-        &mut app,
-        &["begin", &set, WRITE, WRITE_STOCK, "commit", WRITE_STOCK],
-    )
-    .await;
+    let work = ["begin", &set, WRITE, WRITE_STOCK, "commit", WRITE_STOCK];
+    run_all(&mut app, &work).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
-    run(&mut app, &set).await.unwrap();
+    run_all(&mut app, &[&set]).await;
     app.reset().await.unwrap();
     assert_eq!(code(&mut app, WRITE).await, "FN002");
-    run(&mut app, WRITE_STOCK).await.unwrap();
+    run_all(&mut app, &[WRITE_STOCK]).await;
 }
 
 #[tokio::test]
@@ -157,10 +143,10 @@ async fn earlier_reads_need_read_committed() {
             state == "FN005" && text.contains("snapshot"),
             "{statements:?}: {text}"
         );
-        run(&mut app, "rollback").await.unwrap();
+        run_all(&mut app, &["rollback"]).await;
     }
     let mut app = bed.app(&gateway).await;
-    run(&mut app, READ_COMMITTED).await.unwrap();
+    run_all(&mut app, &[READ_COMMITTED]).await;
     app.exec_drop(REPEATABLE, ()).await.unwrap();
     run_all(&mut app, &["begin", READ]).await;
     assert_eq!(code(&mut app, set).await, "FN005");
@@ -182,11 +168,8 @@ async fn a_newer_holder_fences_a_transaction_out() {
     let stale = &bed.present(&[("orders/1", 5)]);
     run_all(&mut old, &["begin", stale]).await;
     // The newer token stays admitted although the transaction that presented it rolls back.
-    run_all(
-        &mut new,
-        &["begin", &bed.present(&[("orders/1", 6)]), "rollback"],
-    )
-    .await;
+    let newer = bed.present(&[("orders/1", 6)]);
+    run_all(&mut new, &["begin", &newer, "rollback"]).await;
     assert_eq!(code(&mut old, WRITE).await, "FN001");
     run_all(&mut old, &["rollback", "begin"]).await;
     assert_eq!(code(&mut old, stale).await, "FN001");
@@ -200,11 +183,8 @@ async fn a_second_set_replaces_the_first() {
     let mut app = bed.app(&gateway).await;
     let outer = &bed.present(&[("orders/1", 5)]);
     let both = &bed.present(&[("orders/1", 5), ("stock/1", 6)]);
-    run_all(
-        &mut app,
-        &["begin", outer, both, WRITE, WRITE_STOCK, both, "commit"],
-    )
-    .await;
+    let work = ["begin", outer, both, WRITE, WRITE_STOCK, both, "commit"];
+    run_all(&mut app, &work).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
 }
 
@@ -235,22 +215,15 @@ async fn a_transaction_that_has_written_can_add_tickets() {
     let both = &bed.present(&[("orders/1", 5), ("stock/1", 6)]);
     run_all(&mut app, &[READ_COMMITTED, "begin", outer, WRITE]).await;
     assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
-    assert_eq!(
-        code(&mut app, &bed.present(&[("stock/1", 6)])).await,
-        "FN005"
-    );
-    run_all(
-        &mut app,
-        &[both, WRITE_STOCK, WRITE, "commit", "begin", outer, WRITE],
-    )
-    .await;
+    let replacement = bed.present(&[("stock/1", 6)]);
+    assert_eq!(code(&mut app, &replacement).await, "FN005");
+    let work = [both, WRITE_STOCK, WRITE, "commit", "begin", outer, WRITE];
+    run_all(&mut app, &work).await;
     assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
     run_all(&mut app, &[both, WRITE_STOCK]).await;
     // A lock whose ticket was added during the transaction is fenced like the first one: admitting
     // its next holder terminates the transaction.
-    run(&mut next, &bed.present(&[("stock/1", 7)]))
-        .await
-        .unwrap();
+    run_all(&mut next, &[&bed.present(&[("stock/1", 7)])]).await;
     assert!(run(&mut app, "commit").await.is_err());
     let mut late = bed.app(&gateway).await;
     run_all(&mut late, &[READ_COMMITTED, "begin", outer, WRITE]).await;
@@ -264,16 +237,8 @@ async fn reads_under_start_up_tickets_do_not_prevent_others() {
     let gateway = bed.gateway().await;
     let mut app = bed.holder(gateway.address, &[("stock/1", 4)]).await;
     let set = bed.present(&[("orders/1", 5)]);
-    let statements = [
-        READ_COMMITTED,
-        "begin",
-        READ,
-        &set,
-        WRITE,
-        "commit",
-        WRITE_STOCK,
-    ];
-    run_all(&mut app, &statements).await;
+    run_all(&mut app, &[READ_COMMITTED, "begin", READ]).await;
+    run_all(&mut app, &[&set, WRITE, "commit", WRITE_STOCK]).await;
 }
 
 #[tokio::test]
@@ -300,7 +265,7 @@ async fn without_autocommit_the_transaction_begins_at_the_ticket() {
         "select * from missing",
     ] {
         let mut app = bed.app(&gateway).await;
-        run(&mut app, MANUAL).await.unwrap();
+        run_all(&mut app, &[MANUAL]).await;
         // Drivers send COMMIT and ROLLBACK only while the answers report a transaction.
         for sql in [set, first] {
             if run(&mut app, sql).await.is_ok() {
@@ -313,13 +278,13 @@ async fn without_autocommit_the_transaction_begins_at_the_ticket() {
         }
         run_all(&mut app, &[WRITE, "commit"]).await;
         assert_eq!(code(&mut app, WRITE).await, "FN002", "{first}");
-        run(&mut app, "rollback").await.unwrap();
+        run_all(&mut app, &["rollback"]).await;
     }
     let mut app = bed.app(&gateway).await;
     for end in ["set autocommit = 1", "commit", "analyze table free"] {
         run_all(&mut app, &[MANUAL, set, end]).await;
         assert_eq!(code(&mut app, WRITE).await, "FN002", "{end}");
-        run(&mut app, "rollback").await.unwrap();
+        run_all(&mut app, &["rollback"]).await;
     }
     let statements = [
         "savepoint a",
@@ -343,9 +308,9 @@ async fn table_locks_outlast_the_tickets_of_their_transaction() {
     assert_eq!(code(&mut app, WRITE).await, "FN002");
     run_all(&mut app, &["unlock tables", "update free set n = 1"]).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
-    run(&mut app, "rollback").await.unwrap();
+    run_all(&mut app, &["rollback"]).await;
     run_all(&mut app, &first).await;
-    run(&mut app, "unlock tables").await.unwrap();
+    run_all(&mut app, &["unlock tables"]).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
 }
 
@@ -384,7 +349,7 @@ async fn a_refusal_tells_no_ticket_from_tickets_of_other_locks() {
             state == "FN002" && text.ends_with("and has none (FN002)"),
             "{text}"
         );
-        run(&mut app, &set).await.unwrap();
+        run_all(&mut app, &[&set]).await;
         let (state, text) = refused(run(&mut app, write).await);
         assert!(state == "FN002" && text.contains(&others), "{text}");
     }

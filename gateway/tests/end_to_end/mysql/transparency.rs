@@ -368,11 +368,7 @@ async fn try_drivers(drivers: &Drivers) {
         &format!("grant all on {}.* to {job}", bed.database),
     ];
     run_all(&mut bed.admin().await, &setup).await;
-    let gateway = bed.gateway_with(|config| {
-        if let Upstream::Mysql(mysql) = &mut config.upstream {
-            mysql.fenced_users = vec![job.clone()];
-        }
-    });
+    let gateway = bed.gateway_where(|it| it.fenced_users = vec![job.clone()]);
     let gateway = gateway.await;
     let port = gateway.address.port().to_string();
     for (programs, lock) in drivers.programs.chunks(1).zip(&locks) {

@@ -12,7 +12,7 @@ mod session_statements;
 mod start_up_tickets;
 mod superseded;
 
-use gateway::config::{MysqlConfig, Upstream};
+use gateway::config::MysqlConfig;
 use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{MysqlBed, connect, number, run, run_all};
@@ -26,16 +26,14 @@ const MANUAL: &str = "set autocommit = 0";
 const READ_COMMITTED: &str = "set session transaction isolation level read committed";
 
 async fn serve_with(bed: &MysqlBed, change: impl FnOnce(&mut MysqlConfig)) -> Running {
-    bed.gateway_with(|config| {
-        if let Upstream::Mysql(mysql) = &mut config.upstream {
-            mysql.guards.clear();
-            change(mysql);
-        }
+    bed.gateway_where(|mysql| {
+        mysql.guards.clear();
+        change(mysql);
     })
     .await
 }
 
-async fn serve(bed: &MysqlBed) -> Running {
+pub(super) async fn serve(bed: &MysqlBed) -> Running {
     serve_with(bed, |_| {}).await
 }
 
@@ -43,13 +41,15 @@ fn job(bed: &MysqlBed, token: u64) -> String {
     bed.present(&[("job", token)])
 }
 
+/// Admits a token of the lock `job`, on a connection of its own.
+async fn overtake(bed: &MysqlBed, gateway: &Running, token: u64) {
+    run_all(&mut bed.app(gateway).await, &[&job(bed, token)]).await;
+}
+
 /// Returns the number of committed writes, once no transaction holds their row.
 async fn writes(bed: &MysqlBed) -> i64 {
-    number(
-        &mut bed.admin().await,
-        "select n from free where id = 1 for update",
-    )
-    .await
+    let sql = "select n from free where id = 1 for update";
+    number(&mut bed.admin().await, sql).await
 }
 
 async fn until_gone(bed: &MysqlBed, connection: u32) {
@@ -74,7 +74,7 @@ async fn a_statement_in_transit_has_no_effect_after_the_successors_admission() {
         stall.hold("/* late */");
         let overtaking = async {
             stall.holds_one().await;
-            run_all(&mut bed.app(&near).await, &[&job(&bed, token + 1)]).await;
+            overtake(&bed, &near, token + 1).await;
             stall.release().await;
         };
         assert!(tokio::join!(run(&mut old, late), overtaking).0.is_err());
@@ -91,15 +91,12 @@ async fn a_statement_stays_fenced_after_its_client_has_hung_up() {
     old.one(&query("begin")).await;
     old.one(&query(&job(&bed, 5))).await;
     stall.hold("/* late */");
-    assert_eq!(
-        old.one(&[WRITE, "commit /* late */"].map(query).concat())
-            .await[0],
-        0
-    );
+    let flight = [WRITE, "commit /* late */"].map(query).concat();
+    assert_eq!(old.one(&flight).await[0], 0);
     stall.holds_one().await;
     rustix::net::sockopt::set_socket_linger(&old.stream, Some(std::time::Duration::ZERO)).unwrap();
     drop(old);
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     stall.release().await;
     assert_eq!(writes(&bed).await, 0);
 }
@@ -107,13 +104,9 @@ async fn a_statement_stays_fenced_after_its_client_has_hung_up() {
 #[tokio::test]
 async fn the_metrics_count_an_old_holders_rollback_or_end() {
     let bed = MysqlBed::new().await;
-    let (dir, mut text) = (bed.dir.path(), bed.config_text());
-    text.insert_str(
-        0,
-        &format!("metrics = \"unix:{}/metrics\"\n", dir.display()),
-    );
-    std::fs::write(dir.join("gateway.toml"), text).unwrap();
-    let gateway = start_gateway(&dir.join("gateway.toml"));
+    let dir = bed.dir.path();
+    let socket = format!("unix:{}/metrics", dir.display());
+    let gateway = start_gateway(&bed.settings().set("metrics", socket).write(dir));
     let url = bed.url("app", gateway.address);
     let (mut old, mut new) = (connect(&url).await, connect(&url).await);
     run_all(&mut old, &["begin", &job(&bed, 1), WRITE]).await;
@@ -130,12 +123,9 @@ async fn replaced_tickets_still_fence_their_transaction() {
     let gateway = serve(&bed).await;
     for (token, second) in [(10, bed.present(&[("other", 5)])), (20, bed.present(&[]))] {
         let mut old = bed.app(&gateway).await;
-        run_all(
-            &mut old,
-            &[READ_COMMITTED, "begin", &job(&bed, token), WRITE, &second],
-        )
-        .await;
-        run_all(&mut bed.app(&gateway).await, &[&job(&bed, token + 1)]).await;
+        let work = [READ_COMMITTED, "begin", &job(&bed, token), WRITE, &second];
+        run_all(&mut old, &work).await;
+        overtake(&bed, &gateway, token + 1).await;
         assert!(run(&mut old, "commit").await.is_err());
         assert_eq!(writes(&bed).await, 0);
     }
@@ -148,16 +138,10 @@ async fn the_last_of_64_tickets_with_long_names_fences_the_transaction() {
     let names: Vec<_> = (0..64).map(|it| format!("orders/{it:0235}")).collect();
     let tickets: Vec<_> = names.iter().map(|it| (it.as_str(), 1 << 40)).collect();
     let mut old = bed.app(&gateway).await;
-    run_all(
-        &mut old,
-        &["begin", &bed.present(&tickets), WRITE, "delete from orders"],
-    )
-    .await;
-    run_all(
-        &mut bed.app(&gateway).await,
-        &[&bed.present(&[(&names[63], 1 << 41)])],
-    )
-    .await;
+    let work = ["begin", &bed.present(&tickets), WRITE, "delete from orders"];
+    run_all(&mut old, &work).await;
+    let successor = bed.present(&[(&names[63], 1 << 41)]);
+    run_all(&mut bed.app(&gateway).await, &[&successor]).await;
     assert!(run(&mut old, "commit").await.is_err());
     assert_eq!(writes(&bed).await, 0);
 }
@@ -168,7 +152,7 @@ async fn a_new_era_ends_the_holders_whose_registrations_it_deletes() {
     let gateway = serve(&bed).await;
     let mut old = bed.app(&gateway).await;
     run_all(&mut old, &["begin", &job(&bed, 5), WRITE]).await;
-    run_all(&mut bed.admin().await, &["truncate fence.hw"]).await;
+    bed.sql("truncate fence.hw").await;
     bed.begin_era().await;
     until_gone(&bed, old.id()).await;
     assert_eq!(writes(&bed).await, 0);
@@ -250,14 +234,14 @@ async fn a_procedure_can_set_its_isolation_level_and_leave_warnings() {
         "create procedure p() begin set transaction isolation level serializable;
            start transaction; {WRITE}; commit; signal sqlstate '01000'; end"
     );
-    run_all(&mut bed.admin().await, &[&procedure]).await;
+    bed.sql(&procedure).await;
     let mut app = bed.app(&gateway).await;
     run_all(&mut app, &[MANUAL, &job(&bed, 5), "call p()"]).await;
     let warning: Option<(String, u32, String)> = app.query_first("show warnings").await.unwrap();
     assert_eq!(warning.unwrap().1, 1642);
     // The client's commit ends the ticket, so a successor does not concern this session.
     run_all(&mut app, &["commit"]).await;
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     run_all(&mut app, &[WRITE, "commit"]).await;
     assert_eq!(writes(&bed).await, 2);
 }

@@ -3,15 +3,16 @@
 
 use std::time::Duration;
 
-use gateway::config::{Config, Unguarded, Upstream};
+use gateway::config::{Config, Unguarded};
 use rustix::process::Signal;
 use tokio_postgres::Client;
 
 use crate::common::flood::mutate;
-use crate::common::raw::{msg, pbe, query, sync};
+use crate::common::raw::{msg, queries, query, unit};
 use crate::common::{Bed, SHORT_TIMEOUT, outlast_short_timeout, refused, ticket, under, until};
 use crate::postgres::schema::{code, run};
 use crate::postgres::transaction_tickets::local;
+use crate::postgres::without_rules::count;
 
 pub(crate) const WRITE: &str = "update orders set n = n + 1 where id = 1";
 
@@ -89,14 +90,10 @@ async fn batches_handle_first_repeated_and_handed_over_tickets() {
     // A connection in row mode has to end before its successor's admission, which no batch awaits.
     let in_row_mode = async |token| {
         for _ in 0..2 {
-            run(
-                &bed.holder(rows.address, &[("orders/1", token)]).await,
-                WRITE,
-            )
-            .await;
+            let holder = bed.holder(rows.address, &[("orders/1", token)]).await;
+            run(&holder, WRITE).await;
         }
-        let registered = "select from fence.session";
-        until(async || admin.query(registered, &[]).await.unwrap().is_empty()).await;
+        until(async || count(&admin, "fence.session").await == 0).await;
     };
     in_row_mode(5).await;
     in_row_mode(6).await;
@@ -140,11 +137,8 @@ async fn stale_ticket_in_a_batch_is_refused_alone() {
     }
     let calls = [vec![8, 11, 12], vec![9], vec![10], vec![13]];
     assert_eq!(gate.calls().await, calls);
-    assert!(clients[1].outcome(&query(WRITE), 1).await[0].starts_with("FN001"));
-    assert_eq!(
-        clients[2].outcome(&query(WRITE), 1).await,
-        ["done UPDATE 1"]
-    );
+    assert!(clients[1].say(&[WRITE]).await[0].starts_with("FN001"));
+    assert_eq!(clients[2].say(&[WRITE]).await, ["done UPDATE 1"]);
 }
 
 /// The test detects whether a statement ran by having it advance a sequence, which no trigger
@@ -163,8 +157,8 @@ async fn pipelined_statement_waits_for_its_admission() {
     let flights = |token| {
         let local = local("orders/1", token);
         [
-            [pbe(&local), pbe(work), sync()].concat(),
-            [pbe("begin"), pbe(&local), pbe(work), pbe("commit"), sync()].concat(),
+            unit(&[&local, work]),
+            unit(&["begin", &local, work, "commit"]),
             query(&format!("begin; {local}; {work}; commit")),
         ]
     };
@@ -192,28 +186,17 @@ async fn pipelined_statement_waits_for_its_admission() {
 #[tokio::test]
 async fn begin_and_ticket_are_pipelined_even_if_read_only() {
     let bed = Bed::new().await;
-    let read_only = |config: &mut Config| {
-        if let Upstream::Postgres(postgres) = &mut config.upstream {
-            postgres.unguarded = Unguarded::ReadOnly;
-        }
-    };
+    let read_only = bed.gateway_where(|it| it.unguarded = Unguarded::ReadOnly);
     let ticket = ticket("orders/1", 5);
     let present = format!("select set_config('fence.ticket', '{ticket}', true)");
     let pooled = bed.transaction_gateway(None).await;
-    for gateway in [
-        bed.gateway().await,
-        bed.gateway_with(read_only).await,
-        pooled,
-    ] {
+    for gateway in [bed.gateway().await, read_only.await, pooled] {
         let mut raw = bed.raw(gateway.address).await;
         for begin in ["begin", "begin isolation level serializable"] {
             let flight = [
-                pbe(begin),
-                pbe(&present),
-                sync(),
+                unit(&[begin, &present]),
                 msg(b'H', b""),
-                query(WRITE),
-                query("commit"),
+                queries(&[WRITE, "commit"]),
             ];
             let said = raw.outcome(&flight.concat(), 3).await;
             let tags = ["BEGIN", "SELECT 1", "UPDATE 1", "COMMIT"];
@@ -275,8 +258,8 @@ async fn late_batch_leaves_no_registration() {
     };
     let login = bed.try_holder(gateway.address, &[("orders/1", 5)]);
     assert_eq!(refused(tokio::join!(login, open_late).0).0, "FN004");
-    let (admin, registered) = (bed.admin().await, "select from fence.session");
-    until(async || admin.query(registered, &[]).await.unwrap().is_empty()).await;
+    let admin = bed.admin().await;
+    until(async || count(&admin, "fence.session").await == 0).await;
 }
 
 #[tokio::test]
@@ -295,13 +278,8 @@ async fn tickets_are_admitted_after_their_batch_breaks_or_fails() {
     let (app, ()) = tokio::join!(bed.holder(gateway.address, &[("orders/1", 5)]), terminate);
     run(&app, WRITE).await;
 
-    mutate(
-        &bed,
-        "admit_many",
-        START,
-        &format!("raise 'broken'; {START}"),
-    )
-    .await;
+    let broken = format!("raise 'broken'; {START}");
+    mutate(&bed, "admit_many", START, &broken).await;
     let app = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     run(&app, WRITE).await;
 }

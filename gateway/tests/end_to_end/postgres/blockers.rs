@@ -3,10 +3,11 @@
 
 use tokio_postgres::Client;
 
-use crate::common::raw::{Raw, msg, pbe, query, sync};
+use crate::common::raw::{Raw, msg, pbe, queries, query, unit, units};
 use crate::common::{Bed, until};
-use crate::postgres::transaction_fence::{holder, ways};
-use crate::postgres::transaction_tickets::{forms, local, present, routes, run};
+use crate::postgres::routes::{Route, holder, routes, ways};
+use crate::postgres::schema::run;
+use crate::postgres::transaction_tickets::{forms, local, present};
 
 const WRITE: &str = "update orders set v = 'new' where id = 1";
 const LOCK_ROW: &str = "select from orders where id = 1 for update";
@@ -23,7 +24,7 @@ async fn take_over(admin: &Client, new: &mut Raw, token: u64) {
     until_row_is_locked(admin).await;
     let nowait = format!("{LOCK_ROW} nowait");
     let script = ["begin", &local("orders/1", token), &nowait, WRITE, "commit"];
-    assert_eq!(run(new, &script).await, "ok ok ok ok ok", "token {token}");
+    assert_eq!(new.run(&script).await, "ok ok ok ok ok", "token {token}");
 }
 
 #[tokio::test]
@@ -31,22 +32,16 @@ async fn a_running_statement_is_ended_after_each_form_of_presentation() {
     let bed = Bed::new().await;
     let (admin, routes) = (bed.admin().await, routes(&bed).await);
     let mut token = 10;
-    for (route, (_, address)) in routes.addresses.iter().enumerate() {
+    for (route, Route { address, .. }) in routes.iter().enumerate() {
         let mut new = bed.raw(address).await;
         // Each route takes a third of the pairs of a form and a protocol.
-        for pair in (route..2 * forms(1).len()).step_by(routes.addresses.len() - 1) {
+        for pair in (route..2 * forms(1).len()).step_by(routes.len() - 1) {
             token += 2;
             let mut old = bed.raw(address).await;
-            run(&mut old, &["begin"]).await;
-            assert!(
-                present(&mut old, &forms(token)[pair / 2])
-                    .await
-                    .starts_with("done")
-            );
-            let ways = [
-                query(LOCK_ROW_AND_SLEEP),
-                [pbe(LOCK_ROW_AND_SLEEP), sync()].concat(),
-            ];
+            old.run(&["begin"]).await;
+            let said = present(&mut old, &forms(token)[pair / 2]).await;
+            assert!(said.starts_with("done"));
+            let ways = [query(LOCK_ROW_AND_SLEEP), unit(&[LOCK_ROW_AND_SLEEP])];
             old.send(&ways[pair % 2]).await;
             take_over(&admin, &mut new, token + 1).await;
         }
@@ -110,14 +105,14 @@ async fn row_locks_under_a_startup_ticket_are_freed_in_transaction_mode() {
     let admin = bed.admin().await;
     let mut token = 10;
     for way in ways(&bed).await {
-        let mut new = bed.raw(way.gateway.address).await;
+        let mut new = bed.raw(way.address).await;
         for sent in [
             query(LOCK_ROW_AND_SLEEP),
-            [pbe(LOCK_ROW_AND_SLEEP), sync()].concat(),
+            unit(&[LOCK_ROW_AND_SLEEP]),
             [pbe("begin"), pbe(LOCK_ROW), msg(b'H', b"")].concat(),
         ] {
             token += 2;
-            let mut old = holder(&bed, &way, token).await;
+            let mut old = holder(&bed, way.address, token).await;
             old.send(&sent).await;
             take_over(&admin, &mut new, token + 1).await;
         }
@@ -127,16 +122,11 @@ async fn row_locks_under_a_startup_ticket_are_freed_in_transaction_mode() {
 #[tokio::test]
 async fn a_holder_is_ended_although_its_gateway_is_paused() {
     let bed = Bed::new().await;
-    let (admin, gateway, paused) = (
-        bed.admin().await,
-        bed.gateway().await,
-        bed.gateway_process(),
-    );
-    let (mut old, mut new) = (
-        bed.raw(paused.address).await,
-        bed.raw(gateway.address).await,
-    );
-    run(&mut old, &["begin", &local("orders/1", 5), LOCK_ROW]).await;
+    let (admin, gateway) = (bed.admin().await, bed.gateway().await);
+    let paused = bed.gateway_process();
+    let mut old = bed.raw(paused.address).await;
+    let mut new = bed.raw(gateway.address).await;
+    old.run(&["begin", &local("orders/1", 5), LOCK_ROW]).await;
     paused.signal(rustix::process::Signal::STOP);
     take_over(&admin, &mut new, 6).await;
 }
@@ -148,12 +138,12 @@ async fn locks_taken_after_the_successors_admission_do_not_block_it() {
     for way in ways(&bed).await {
         for lock in [LOCK_ROW, "lock table orders in exclusive mode"] {
             token += 2;
-            let mut old = holder(&bed, &way, token).await;
-            let mut new = bed.raw(way.gateway.address).await;
-            run(&mut old, &["begin"]).await;
-            run(&mut new, &["begin", &local("orders/1", token + 1)]).await;
-            run(&mut old, &[lock]).await;
-            assert_eq!(run(&mut new, &[WRITE, "commit"]).await, "ok ok", "{lock}");
+            let mut old = holder(&bed, way.address, token).await;
+            let mut new = bed.raw(way.address).await;
+            old.run(&["begin"]).await;
+            new.run(&["begin", &local("orders/1", token + 1)]).await;
+            old.run(&[lock]).await;
+            assert_eq!(new.run(&[WRITE, "commit"]).await, "ok ok", "{lock}");
             assert_ne!(
                 old.attempt("update orders set v = 'late'; commit").await,
                 "ok"
@@ -168,7 +158,7 @@ async fn a_rolled_back_ticket_does_not_end_its_transaction() {
     let bed = Bed::new().await;
     bed.guard("orders", "orders/{id}").await;
     let (admin, rows, [direct, _]) = (bed.admin().await, bed.gateway().await, ways(&bed).await);
-    for (address, token) in [(rows.address, 10), (direct.gateway.address, 20)] {
+    for (address, token) in [(rows.address, 10), (direct.address, 20)] {
         let (mut worker, mut other) = (bed.raw(address).await, bed.raw(address).await);
         let kept = local("orders/1", 5);
         let both = crate::common::present(&[("orders/1", 5), ("orders/2", token)]);
@@ -181,27 +171,21 @@ async fn a_rolled_back_ticket_does_not_end_its_transaction() {
             "rollback to s",
             WRITE,
         ];
-        assert_eq!(run(&mut worker, &script).await, "ok ok ok ok ok ok ok");
-        assert_eq!(
-            run(&mut other, &[&local("orders/2", token + 1)]).await,
-            "ok"
-        );
+        assert_eq!(worker.run(&script).await, "ok ok ok ok ok ok ok");
+        assert_eq!(other.run(&[&local("orders/2", token + 1)]).await, "ok");
         let evict = format!(
             "select fence.evict('{{orders/2}}', '{{{}}}', null, 1000)",
             token + 1
         );
-        admin.batch_execute(&evict).await.unwrap();
-        assert_eq!(run(&mut worker, &["commit"]).await, "ok");
+        run(&admin, &evict).await;
+        assert_eq!(worker.run(&["commit"]).await, "ok");
     }
 }
 
 #[tokio::test]
 async fn pins_are_invisible_to_the_client() {
     let bed = Bed::new().await;
-    let (gateway, server) = (
-        bed.gateway().await,
-        format!("127.0.0.1:{}", bed.server.port()),
-    );
+    let (gateway, server) = (bed.gateway().await, bed.server.address());
     let (mut through, mut direct) = (bed.raw(gateway.address).await, bed.raw(server).await);
     let present = local("orders/1", 5);
     let level = "set transaction isolation level serializable";
@@ -227,19 +211,10 @@ async fn pins_are_invisible_to_the_client() {
     for script in scripts {
         let count = script.len();
         for (sent, ready) in [
-            (script.iter().flat_map(|it| query(it)).collect(), count),
-            (
-                script
-                    .iter()
-                    .flat_map(|it| [pbe(it), sync()].concat())
-                    .collect(),
-                count,
-            ),
+            (queries(&script), count),
+            (units(&script), count),
             (query(&script.join("; ")), 1),
-            (
-                [script.iter().flat_map(|it| pbe(it)).collect(), sync()].concat(),
-                1,
-            ),
+            (unit(&script), 1),
         ] {
             let sent = [sent, query("rollback")].concat();
             through.send(&sent).await;

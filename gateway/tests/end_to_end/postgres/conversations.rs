@@ -3,7 +3,7 @@
 
 use self::model::Model;
 use self::script::{Flight, Terms, generate, in_words, seeds, story};
-use crate::common::raw::{Raw, query};
+use crate::common::raw::Raw;
 use crate::common::{Bed, ticket};
 
 mod handovers;
@@ -41,9 +41,7 @@ fn is_comparable(model: &Model) -> bool {
 
 /// Returns the first flight's answers that differ from the model's.
 async fn first_difference(raw: &mut Raw, flights: &[Flight]) -> Option<Vec<String>> {
-    let cleaned = raw
-        .outcome(&query("deallocate all; delete from t"), 1)
-        .await;
+    let cleaned = raw.say(&["deallocate all; delete from t"]).await;
     assert!(cleaned[1].starts_with("done DELETE"), "{cleaned:?}");
     for Flight { bytes, answers, .. } in flights {
         raw.send(bytes).await;
@@ -63,7 +61,7 @@ async fn first_difference(raw: &mut Raw, flights: &[Flight]) -> Option<Vec<Strin
 async fn the_server_and_the_gateway_answer_as_the_model_does() {
     let bed = Bed::new().await;
     let schema = format!("{SCHEMA}; {PIN_CHECK}");
-    bed.admin().await.batch_execute(&schema).await.unwrap();
+    bed.sql(&schema).await;
     let plain = bed.gateway().await;
     let pinning = bed.transaction_gateway(None).await;
     let [a, b, session] = ["a", "b", "session"].map(|lock| ticket(lock, 5));

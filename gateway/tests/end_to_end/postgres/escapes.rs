@@ -4,13 +4,15 @@
 use std::fmt::{self, Display, Formatter};
 use std::net::SocketAddr;
 
-use gateway::config::{Unguarded, Upstream};
+use gateway::backend::postgres::check::check;
+use gateway::config::Unguarded;
 use tokio_postgres::Client;
 
 use self::Outcome::{Harmless, Open, Refused};
 
 use crate::common::raw::{execute, msg, parse, pbe, query, sync};
-use crate::common::{Bed, Running, attempt, refused};
+use crate::common::{Bed, Running, attempt};
+use crate::postgres::schema::{code, run};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
@@ -158,10 +160,7 @@ impl Target<'_> {
         }
         let traces = self.fill_in(TRACES);
         let written = self.admin.query_one(&traces, &[]).await.unwrap();
-        self.admin
-            .batch_execute(&self.fill_in(CLEAN))
-            .await
-            .unwrap();
+        run(self.admin, &self.fill_in(CLEAN)).await;
         match (written.get(0), refused) {
             (true, _) => Open,
             (false, true) => Refused,
@@ -197,12 +196,8 @@ fn messages(part: &str) -> Vec<u8> {
 
 /// A gateway whose sessions may only read without a ticket.
 async fn read_only_gateway(bed: &Bed) -> Running {
-    bed.gateway_with(|config| {
-        if let Upstream::Postgres(postgres) = &mut config.upstream {
-            postgres.unguarded = Unguarded::ReadOnly;
-        }
-    })
-    .await
+    bed.gateway_where(|it| it.unguarded = Unguarded::ReadOnly)
+        .await
 }
 
 #[tokio::test]
@@ -212,7 +207,7 @@ async fn each_way_to_write_without_a_ticket_ends_as_documented() {
     let setup = SETUP
         .replace("{port}", &bed.server.port().to_string())
         .replace("{database}", &bed.database);
-    admin.batch_execute(&setup).await.unwrap();
+    run(&admin, &setup).await;
     let (free, read_only) = (bed.gateway().await, read_only_gateway(&bed).await);
     let mut forms = documented();
     assert!(forms.len() > 60, "only {} forms are left", forms.len());
@@ -230,7 +225,7 @@ async fn each_way_to_write_without_a_ticket_ends_as_documented() {
             table,
         };
         let functions = target.fill_in(FUNCTIONS);
-        admin.batch_execute(&functions).await.unwrap();
+        run(&admin, &functions).await;
         for form in &forms {
             outcomes.push(target.outcome(form.sent).await);
         }
@@ -249,16 +244,11 @@ async fn each_way_to_write_without_a_ticket_ends_as_documented() {
 
     // Each write attempt that succeeds depends on a privilege, and `gateway check` says how to
     // revoke it.
-    let Upstream::Postgres(mut config) = bed.config().upstream else {
-        panic!("not PostgreSQL")
-    };
+    let mut config = bed.postgres();
     config.unguarded = Unguarded::ReadOnly;
-    for finding in gateway::backend::postgres::check::check(&config)
-        .await
-        .unwrap()
-    {
+    for finding in check(&config).await.unwrap() {
         if let Some(revoke) = finding.remedy.filter(|sql| sql.starts_with("revoke ")) {
-            admin.batch_execute(&revoke).await.unwrap();
+            run(&admin, &revoke).await;
         }
     }
     let target = Target {
@@ -278,7 +268,7 @@ async fn read_only_mode_lets_only_current_holders_write() {
     let gateway = read_only_gateway(&bed).await;
     let plain = bed.app(&gateway).await;
     let write = "update free set v = 'x'; create table if not exists made (); drop table made";
-    assert_eq!(refused(plain.batch_execute(write).await).0, "25006");
+    assert_eq!(code(&plain, write).await, "25006");
     let old = bed.holder(gateway.address, &[("any/1", 5)]).await;
     for between in [
         "select 1",
@@ -286,24 +276,20 @@ async fn read_only_mode_lets_only_current_holders_write() {
         "discard temp",
         "reset search_path",
     ] {
-        old.batch_execute(between).await.unwrap();
-        old.batch_execute(write).await.unwrap();
+        run(&old, between).await;
+        run(&old, write).await;
         old.execute("update free set v = $1", &[&between])
             .await
             .unwrap();
     }
     // The gateway does not override `default_transaction_read_only` if a session turns it on
     // itself.
-    old.batch_execute("set default_transaction_read_only = on")
-        .await
-        .unwrap();
-    assert_eq!(refused(old.batch_execute(write).await).0, "25006");
-    old.batch_execute("reset default_transaction_read_only")
-        .await
-        .unwrap();
-    old.batch_execute(write).await.unwrap();
+    run(&old, "set default_transaction_read_only = on").await;
+    assert_eq!(code(&old, write).await, "25006");
+    run(&old, "reset default_transaction_read_only").await;
+    run(&old, write).await;
     let new = bed.holder(gateway.address, &[("any/1", 6)]).await;
-    new.batch_execute(write).await.unwrap();
+    run(&new, write).await;
     assert_eq!(attempt(&old, "update free set v = 'late'").await, "ended");
     assert_eq!(attempt(&plain, write).await, "25006");
     plain.query("select * from free", &[]).await.unwrap();
@@ -322,7 +308,7 @@ async fn a_primary_probe_succeeds_but_allows_no_writes() {
         raw.send(&ask).await;
         let said = raw.until(1).await;
         assert!(said.iter().any(|word| word.ends_with("off")), "{said:?}");
-        let said = raw.outcome(&query(write), 1).await;
+        let said = raw.say(&[write]).await;
         assert!(said[0].starts_with("error 25006"), "{said:?}");
         let mut raw = bed.raw(gateway.address).await;
         let more = [pbe(question), pbe(write), sync()].concat();

@@ -1,11 +1,12 @@
 //! A session ends with one fatal error, as it does without a gateway. libpq returns a result for
 //! each error, and psycopg reports neither SQLSTATE if a `COMMIT` or `ROLLBACK` has two results.
 
-use gateway::config::{FenceMode, Upstream};
+use gateway::config::FenceMode;
 
 use crate::common::raw::{Raw, msg};
 use crate::common::tamper::{Tamper, once};
 use crate::common::{Bed, Running, ticket, until};
+use crate::postgres::schema::run;
 
 #[tokio::test]
 async fn a_backend_terminated_during_a_query_of_the_gateway_gives_one_error() {
@@ -17,20 +18,13 @@ async fn a_backend_terminated_during_a_query_of_the_gateway_gives_one_error() {
     // After `LOCK TABLE`, the gateway pins the tickets of an idle session by a query of its
     // own. Lock the catalog of functions, so that this query is still in flight when the backend
     // is terminated.
-    blocker
-        .batch_execute("begin; lock pg_catalog.pg_proc")
-        .await
-        .unwrap();
+    run(&blocker, "begin; lock pg_catalog.pg_proc").await;
     assert_eq!(old.ask("lock orders").await.last().unwrap(), "ready T");
-    let terminate = "select pg_terminate_backend(pid) from pg_locks where pid = $1 and not granted";
-    until(async || {
-        !blocker
-            .query(terminate, &[&old.pid])
-            .await
-            .unwrap()
-            .is_empty()
-    })
-    .await;
+    let terminate = format!(
+        "select pg_terminate_backend(pid) from pg_locks where pid = {} and not granted",
+        old.pid
+    );
+    until(async || !blocker.query(&terminate, &[]).await.unwrap().is_empty()).await;
 
     let reason = "error 57P01 terminating connection due to administrator command";
     assert_eq!(old.until(1).await, [reason, "closed"]);
@@ -48,15 +42,9 @@ async fn the_gateway_adds_no_error_for_a_session_that_the_server_is_ending() {
     ];
     let server = ([127, 0, 0, 1], bed.server.port()).into();
     let tamper = Tamper::start(server, "tampered", once(answer.concat())).await;
-    let gateway = bed
-        .gateway_with(|config| {
-            let Upstream::Postgres(postgres) = &mut config.upstream else {
-                panic!("not PostgreSQL")
-            };
-            postgres.mode = FenceMode::Transaction;
-            postgres.port = tamper.address.port();
-        })
-        .await;
+    let port = tamper.address.port();
+    let gateway = bed.gateway_where(|it| (it.mode, it.port) = (FenceMode::Transaction, port));
+    let gateway = gateway.await;
     let mut old = bed.raw(gateway.address).await;
     let said = old.ask("select 'tampered'").await;
     assert_eq!(said, ["error 22012 failed", "ready E"]);

@@ -4,17 +4,17 @@
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
-use gateway::config::Upstream;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
+use crate::common::raw::{Raw, bind, bind_values, execute, msg, parse, pbe, queries, query, sync};
 use crate::common::stall::Stall;
 use crate::common::tamper::Misspelling;
-use crate::common::{Bed, Running, granted, ticket};
+use crate::common::{Bed, granted, ticket};
 use crate::postgres::batches::{Gate, START, WRITE, forbid_single_admissions};
-use crate::postgres::transaction_fence::ways;
-use crate::postgres::transaction_tickets::{PRESENT, bind_values, local, run};
+use crate::postgres::routes::ways;
+use crate::postgres::schema::run;
+use crate::postgres::transaction_tickets::{PRESENT, local};
 
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ";
 
@@ -75,18 +75,9 @@ async fn transaction(raw: &mut Raw, opening: &[Flight]) -> Vec<String> {
 /// Connects, and has the gateway remember a ticket.
 pub(super) async fn holder(bed: &Bed, gateway: SocketAddr, lock: &str) -> Raw {
     let mut raw = bed.raw(gateway).await;
-    let said = run(&mut raw, &["begin", &local(lock, 5), "commit"]).await;
+    let said = raw.run(&["begin", &local(lock, 5), "commit"]).await;
     assert_eq!(said, "ok ok ok");
     raw
-}
-
-async fn gateway_through(bed: &Bed, proxy: SocketAddr) -> Running {
-    bed.gateway_with(|config| {
-        if let Upstream::Postgres(postgres) = &mut config.upstream {
-            postgres.port = proxy.port();
-        }
-    })
-    .await
 }
 
 #[tokio::test]
@@ -105,15 +96,15 @@ async fn a_remembered_pass_changes_no_answer() {
     bed.cell = granted(&[("orders/held", 5)], 20);
     let (admin, rows, [_, pooled]) = (bed.admin().await, bed.gateway().await, ways(&bed).await);
     let reset = "delete from fence.hw; delete from fence.epoch; update fence.boot set horizon = 0";
-    for gateway in [rows.address, pooled.gateway.address] {
+    for gateway in [rows.address, pooled.address] {
         for (lock, event, is_valid) in events {
             // The gateway remembers no text of this length, and takes no shortcut in a new session.
             let long = format!("{:2000}", ticket(lock, 5));
             let pairs = openings(&ticket(lock, 5)).into_iter().zip(openings(&long));
             for (number, (opening, plain)) in pairs.enumerate() {
-                admin.batch_execute(reset).await.unwrap();
+                run(&admin, reset).await;
                 let mut raw = holder(&bed, gateway, lock).await;
-                admin.batch_execute(event).await.unwrap();
+                run(&admin, event).await;
                 if event == lose_era && calls_set_config(&opening) {
                     // The pin misses the pass, which the gateway then forgets.
                     let said = transaction(&mut raw, &opening).await;
@@ -191,7 +182,7 @@ async fn work_waits_for_a_begin_that_was_answered_early() {
     let (proxy, spells) =
         Misspelling::start(bed.server.address().parse().unwrap(), "REPEATABLE").await;
     let stall = Stall::start(proxy.address).await;
-    let gateway = gateway_through(&bed, stall.address).await;
+    let gateway = bed.gateway_where(|it| it.port = stall.address.port()).await;
     spells.store(false, Ordering::Relaxed);
     let (write, present) = ("insert into free values (1)", local("orders/1", 5));
     let presented = [query(&present), query(write)].concat();
@@ -212,14 +203,7 @@ async fn work_waits_for_a_begin_that_was_answered_early() {
             said[0].starts_with("error 08006 the server refused a BEGIN"),
             "{said:?}"
         );
-        assert!(
-            bed.admin()
-                .await
-                .query("table free", &[])
-                .await
-                .unwrap()
-                .is_empty()
-        );
+        assert_eq!(bed.sql("select count(*) from free").await, ["0"]);
     }
 }
 
@@ -227,7 +211,7 @@ async fn work_waits_for_a_begin_that_was_answered_early() {
 async fn set_config_needs_no_admission_while_its_pass_is_remembered() {
     let bed = Bed::new().await;
     let stall = Stall::start(bed.server.address().parse().unwrap()).await;
-    let gateway = gateway_through(&bed, stall.address).await;
+    let gateway = bed.gateway_where(|it| it.port = stall.address.port()).await;
     let mut raw = holder(&bed, gateway.address, "orders/kept").await;
     // Only an admission contains the lock's name as plain text.
     stall.hold("orders/kept");
@@ -245,32 +229,23 @@ async fn a_statement_that_waits_for_its_admission_can_be_cancelled_and_is_not_id
     let bed = Bed::new().await;
     let gate = Gate::before(&bed, "admit_many", START, 10).await;
     let gateway = bed.gateway().await;
-    let (mut raw, mut clock) = (
-        bed.raw(gateway.address).await,
-        bed.raw(gateway.address).await,
-    );
+    let mut raw = bed.raw(gateway.address).await;
+    let mut clock = bed.raw(gateway.address).await;
     let begin = "begin; set local idle_in_transaction_session_timeout = '2s'";
     let work = format!("{}; {WRITE}; commit", local("orders/1", 10));
-    raw.outcome(&[query(begin), query(&work), query("rollback")].concat(), 1)
-        .await;
+    raw.outcome(&queries(&[begin, &work, "rollback"]), 1).await;
     gate.reached().await;
     clock.ask(begin).await;
     assert!(clock.until(1).await[0].starts_with("error 25P03"));
-    let request = [
-        &16_u32.to_be_bytes()[..],
-        &80_877_102_u32.to_be_bytes(),
-        &raw.key,
-    ]
-    .concat();
     let mut other = TcpStream::connect(gateway.address).await.unwrap();
-    other.write_all(&request).await.unwrap();
+    other.write_all(&raw.cancel_request()).await.unwrap();
     let cancelled = "error 57014 canceling statement due to user request";
     assert_eq!(
         raw.until(2).await,
         [cancelled, "ready E", "done ROLLBACK", "ready I"]
     );
     gate.open().await;
-    assert_eq!(run(&mut raw, &["begin", &work]).await, "ok ok");
+    assert_eq!(raw.run(&["begin", &work]).await, "ok ok");
 }
 
 #[tokio::test]

@@ -12,37 +12,17 @@ use gateway::config::{TlsFiles, UpstreamTls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::common::raw::Raw;
 use crate::common::{
-    Bed, certificate, connect, present, refused, run_gateway, start_gateway, start_with, ticket,
-    try_connect, under, with_startup_tickets,
+    Bed, certificate, connect, present, run_gateway, start_gateway, start_with, tests, ticket,
+    under,
 };
+use crate::postgres::routes::section;
+use crate::postgres::schema::run;
 
 /// The advice for a login that fails in channel binding.
 const REMEDY: &str = "channel_binding=disable";
 
-#[tokio::test]
-async fn passwords_are_between_the_client_and_the_server() {
-    let bed = Bed::new().await;
-    let gateway = bed.gateway().await;
-    for user in ["scram_user", "md5_user"] {
-        let url = |password: &str| {
-            format!(
-                "postgres://{user}:{password}@{}/{}",
-                gateway.address, bed.database
-            )
-        };
-        let app = connect(&with_startup_tickets(
-            &url("pencil"),
-            &ticket("orders/1", 5),
-        ))
-        .await;
-        app.batch_execute("update orders set v = 'x'")
-            .await
-            .unwrap();
-        assert_eq!(refused(try_connect(&url("eraser")).await).0, "28P01");
-    }
-}
+tests!(Postgres => crate::scenarios::start_up_tickets: logins_are_relayed_and_may_carry_a_ticket);
 
 fn psql(bed: &Bed, address: SocketAddr, extra: &str, sql: &[&str]) -> (bool, String) {
     let mut command = Command::new(lockd_testbed::postgres::programs().unwrap().join("psql"));
@@ -51,22 +31,21 @@ fn psql(bed: &Bed, address: SocketAddr, extra: &str, sql: &[&str]) -> (bool, Str
         address.port(),
         bed.database
     ));
-    command.args([
-        "-X",
-        "-A",
-        "-t",
-        "-v",
-        "ON_ERROR_STOP=1",
-        "-v",
-        "VERBOSITY=verbose",
-    ]);
+    command.args(["-XAt", "-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=verbose"]);
     for sql in sql {
         command.args(["-c", sql]);
     }
+    finish(&mut command)
+}
+
+/// Runs a program, and returns whether it has succeeded, and all its output.
+fn finish(command: &mut Command) -> (bool, String) {
     let output = command.output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned()
-        + &String::from_utf8_lossy(&output.stderr);
-    (output.status.success(), text)
+    let text = [output.stdout, output.stderr].concat();
+    (
+        output.status.success(),
+        String::from_utf8_lossy(&text).into(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,19 +69,11 @@ async fn psql_presents_a_ticket_after_a_tls_login() {
     );
     // The client's TLS connection ends at the gateway, so its channel binding refers to the gateway
     // and not to the server.
-    let (fine, text) = psql(
-        &bed,
-        gateway.address,
-        &format!("{extra} channel_binding=require"),
-        &["select 1"],
-    );
+    let binding = format!("{extra} channel_binding=require");
+    let (fine, text) = psql(&bed, gateway.address, &binding, &["select 1"]);
     assert!(!fine && text.contains("channel binding"), "{text}");
-    let (fine, text) = psql(
-        &bed,
-        gateway.address,
-        "user=app sslmode=disable",
-        &["select 'plain as well'"],
-    );
+    let plain = "user=app sslmode=disable";
+    let (fine, text) = psql(&bed, gateway.address, plain, &["select 'plain as well'"]);
     assert!(fine && text.contains("plain as well"), "{text}");
 }
 
@@ -110,11 +81,9 @@ async fn psql_presents_a_ticket_after_a_tls_login() {
 async fn a_renewed_certificate_is_used_without_a_signal() {
     let bed = Bed::new().await;
     let files = certificate(bed.dir.path());
-    let file = bed.dir.path().join("gateway.toml");
-    let tls = "[tls]\ncertificate = \"cert.pem\"\nkey = \"key.pem\"\n";
-    fs::write(&file, bed.config_text() + tls).unwrap();
-    let gateway = start_gateway(&file);
-    let address = gateway.address.to_string().parse().unwrap();
+    let tls = "tls = { certificate = 'cert.pem', key = 'key.pem' }";
+    let gateway = start_gateway(&bed.settings().with(tls).write(&bed.dir));
+    let address = gateway.address;
     let old = bed.dir.path().join("old.pem");
     fs::copy(&files.certificate, &old).unwrap();
     let trusts = |root: &Path| {
@@ -130,7 +99,7 @@ async fn a_renewed_certificate_is_used_without_a_signal() {
         assert!(begun.elapsed() < Duration::from_secs(30), "it is not shown");
     }
     assert!(!trusts(&old));
-    session.batch_execute("select 1").await.unwrap();
+    run(&session, "select 1").await;
 }
 
 /// Logs in by password through a gateway, and presents a ticket. `Err` has psql's output.
@@ -159,10 +128,8 @@ async fn channel_binding_needs_the_servers_certificate() {
     let gateway = async |tls: Option<&TlsFiles>, upstream: UpstreamTls| {
         bed.gateway_with(|config| {
             config.tls = tls.cloned();
-            if let gateway::config::Upstream::Postgres(postgres) = &mut config.upstream {
-                postgres.tls = upstream;
-                postgres.ca = Some(root.clone());
-            }
+            let postgres = section(config);
+            (postgres.tls, postgres.ca) = (upstream, Some(root.clone()));
         })
         .await
     };
@@ -197,13 +164,13 @@ async fn channel_binding_needs_the_servers_certificate() {
         let (_, text) = psql(&bed, gateway.address, &wrong, &["select 1"]);
         assert_eq!(text.contains(REMEDY), !prefer, "{text}");
     }
-    let file = bed.dir.path().join("gateway.toml");
     for (files, warns) in [(&own, true), (&same, false)] {
-        let tls = format!(
-            "[tls]\ncertificate = {:?}\nkey = {:?}\n[postgres]\ntls = 'require'",
-            files.certificate, files.key
-        );
-        fs::write(&file, bed.config_text().replacen("[postgres]", &tls, 1)).unwrap();
+        let settings = bed
+            .settings()
+            .with_server("tls = 'require'")
+            .set("tls.certificate", files.certificate.to_str().unwrap())
+            .set("tls.key", files.key.to_str().unwrap());
+        let file = settings.write(&bed.dir);
         let (code, text) = run_gateway(&["check"], &file);
         assert_eq!((code, text.contains(REMEDY)), (Some(0), warns), "{text}");
         let mut serve = Command::new(env!("CARGO_BIN_EXE_gateway"));
@@ -235,8 +202,7 @@ async fn an_encrypted_cancel_request_ends_with_a_proper_close() {
     let connector = tokio_rustls::TlsConnector::from(connector);
     let tls = connector.connect("localhost".try_into().unwrap(), stream);
     let mut tls = tls.await.unwrap();
-    let request = [&[0, 0, 0, 16, 4, 210, 22, 46], &session.key[..]].concat();
-    tls.write_all(&request).await.unwrap();
+    tls.write_all(&session.cancel_request()).await.unwrap();
     assert_eq!(tls.read_to_end(&mut Vec::new()).await.unwrap(), 0);
 }
 
@@ -245,20 +211,14 @@ async fn the_options_have_room_for_64_tickets_of_the_longest_names() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let log_in = async |options: &str| {
-        let login = [
-            ("user", "app"),
-            ("database", &bed.database),
-            ("options", options),
-        ];
-        Raw::try_connect(gateway.address, &login).await
+        bed.raw_login(gateway.address, "app", &[("options", options)])
+            .await
     };
     let digits = lockd_protocol::limits::LOCK_NAME_BYTES_MAX - "orders/".len();
     let tickets = (0..64).map(|n| ticket(&format!("orders/{n:0digits$}"), 5));
     let options: Vec<_> = tickets.map(|it| format!("-c fence.ticket={it}")).collect();
     log_in(&options.join(" ")).await.unwrap();
-    let marks = "select count(*) from fence.hw";
-    let marks = bed.admin().await.query_one(marks, &[]).await.unwrap();
-    assert_eq!(marks.get::<_, i64>(0), 64);
+    assert_eq!(bed.sql("select count(*) from fence.hw").await, ["64"]);
     let refusal = log_in(&"-c work_mem=1MB ".repeat(700)).await.err().unwrap();
     assert!(refusal.contains("too long for PostgreSQL"), "{refusal}");
 }
@@ -295,13 +255,8 @@ async fn psql_options_and_meta_commands_work_without_tls() {
     let gateway = bed.gateway().await;
     let ticket = ticket("orders/1", 5);
     let extra = format!("user=app options='-c fence.ticket={ticket} -c work_mem=4321kB'");
-    let show_setting = "show work_mem";
-    let (fine, text) = psql(
-        &bed,
-        gateway.address,
-        &extra,
-        &["update orders set v = 'o'", show_setting, "\\dt"],
-    );
+    let script = ["update orders set v = 'o'", "show work_mem", "\\dt"];
+    let (fine, text) = psql(&bed, gateway.address, &extra, &script);
     assert!(
         fine && text.contains("UPDATE 2") && text.contains("4321kB"),
         "{text}"
@@ -318,34 +273,21 @@ async fn pgbench_runs_through_the_gateway_in_each_protocol() {
     let text = "update orders set n = n + 1 where id = 1;\nselect * from orders where id = 2;\n";
     std::fs::write(&script, text).unwrap();
     for protocol in ["simple", "extended", "prepared"] {
-        let output = Command::new(lockd_testbed::postgres::programs().unwrap().join("pgbench"))
-            .args([
-                "-h",
-                "127.0.0.1",
-                "-p",
-                &gateway.address.port().to_string(),
-                "-U",
-                "app",
-            ])
+        let port = gateway.address.port().to_string();
+        let mut pgbench =
+            Command::new(lockd_testbed::postgres::programs().unwrap().join("pgbench"));
+        pgbench
+            .args(["-h", "127.0.0.1", "-p", &port, "-U", "app"])
             .args(["-n", "-c", "4", "-j", "2", "-t", "50", "-M", protocol, "-f"])
             .arg(&script)
             .arg(&bed.database)
-            .env("PGOPTIONS", format!("-c fence.ticket={ticket}"))
-            .output()
-            .unwrap();
-        let text = String::from_utf8_lossy(&output.stdout).into_owned()
-            + &String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{protocol}: {text}");
+            .env("PGOPTIONS", format!("-c fence.ticket={ticket}"));
+        let (fine, text) = finish(&mut pgbench);
+        assert!(fine, "{protocol}: {text}");
         assert!(
             text.contains("200/200") && text.contains("failed transactions: 0"),
             "{text}"
         );
     }
-    let admin = bed.admin().await;
-    let n: i32 = admin
-        .query_one("select n from orders where id = 1", &[])
-        .await
-        .unwrap()
-        .get(0);
-    assert_eq!(n, 600);
+    assert_eq!(bed.sql("select n from orders where id = 1").await, ["600"]);
 }

@@ -7,13 +7,14 @@ use gateway::backend::postgres::uninstall::uninstall;
 
 use super::installing::bare_bed;
 use crate::common::{Bed, refused};
+use crate::postgres::schema::run;
 use crate::processes::gateway;
 
 #[tokio::test]
 async fn an_ordinary_owner_can_vacuum_and_list_table_sizes() {
     let bed = Bed::new().await;
     let own = format!("alter database {} owner to app", bed.database);
-    bed.admin().await.batch_execute(&own).await.unwrap();
+    bed.sql(&own).await;
     let programs = lockd_testbed::postgres::programs().unwrap();
     let mut vacuum = Command::new(programs.join("vacuumdb"));
     let url = bed.server.url("app", &bed.database);
@@ -30,10 +31,10 @@ async fn default_privileges_and_statistics_reveal_nothing_of_the_fence() {
     let (admin, app) = (bed.admin().await, bed.bypass().await);
     let defaults = "alter default privileges grant all on tables to app, public;
         alter default privileges grant all on functions to app";
-    admin.batch_execute(defaults).await.unwrap();
+    run(&admin, defaults).await;
     bed.install().await;
     let fill = "insert into fence.epoch (lock, token) values ('a', 1), ('b', 2); analyze";
-    admin.batch_execute(fill).await.unwrap();
+    run(&admin, fill).await;
     let open = "select relname::text from pg_class
          where relnamespace = 'fence'::regnamespace and relkind in ('r', 'v') and
                has_table_privilege(oid, 'select, insert, update, delete, truncate, trigger')
@@ -49,7 +50,7 @@ async fn default_privileges_and_statistics_reveal_nothing_of_the_fence() {
 async fn a_row_trigger_on_an_own_table_runs_no_code_as_the_owner_of_the_fence() {
     let bed = Bed::new().await;
     let named = "alter table free add column name text";
-    bed.admin().await.batch_execute(named).await.unwrap();
+    bed.sql(named).await;
     bed.guard("free", "free/{name}").await;
     let app = bed.bypass().await;
     let function = "select tgfoid::regproc::text from pg_trigger
@@ -82,8 +83,8 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
     let bed = bare_bed().await;
     let admin = bed.admin().await;
     let publish = "create publication feed for all tables";
-    admin.batch_execute(publish).await.unwrap();
-    std::fs::write(bed.dir.path().join("gateway.toml"), bed.config_text()).unwrap();
+    run(&admin, publish).await;
+    bed.settings().write(&bed.dir);
     let url = bed.server.url("postgres", &bed.database);
     let (code, by_install) = gateway(&bed, &["install", PREPARED, "--admin", &url]);
     assert_eq!(code, Some(1), "{by_install}");
@@ -113,8 +114,8 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
         assert!(names_both, "{said}");
     }
     let untouched = "rollback; create schema fence; create role fence_owner";
-    admin.batch_execute(untouched).await.unwrap();
-    admin.batch_execute("drop schema fence").await.unwrap();
+    run(&admin, untouched).await;
+    run(&admin, "drop schema fence").await;
 
     for arguments in [
         &["install", FLAG, PREPARED, "--admin", &url][..],
@@ -133,7 +134,7 @@ async fn a_users_own_schema_named_fence_is_left_alone() {
     let bed = bare_bed().await;
     let admin = bed.admin().await;
     let own = "create schema fence create table posts (id int)";
-    admin.batch_execute(own).await.unwrap();
+    run(&admin, own).await;
     let (config, url) = (bed.postgres(), bed.server.url("postgres", &bed.database));
     for done in [
         install(&config, Some(&url)).await,
@@ -142,5 +143,5 @@ async fn a_users_own_schema_named_fence_is_left_alone() {
         let message = done.unwrap_err().to_string();
         assert!(message.contains("is not lockd's"), "{message}");
     }
-    admin.batch_execute("table fence.posts").await.unwrap();
+    run(&admin, "table fence.posts").await;
 }

@@ -6,16 +6,15 @@ use gateway::backend::postgres::check::check;
 use gateway::config::{Policy, PostgresConfig, Unguarded, Upstream};
 use rustix::process::Signal;
 
-use crate::common::{
-    Bed, Running, connect, granting, login, refused, start_gateway, ticket, try_connect, until,
-};
+use crate::common::{Bed, Running, connect, granting, login, refused, ticket, try_connect, until};
 use crate::monitoring::{get, metric};
-use crate::postgres::schema::{code, run, try_install, write_config};
+use crate::postgres::routes::gateway_with_metrics;
+use crate::postgres::schema::{code, run, try_install};
 
 const LOCK: &str = "orders/1";
 const WRITE: &str = "update orders set v = 'written' where id = 1";
 
-async fn observed() -> (Bed, PostgresConfig) {
+pub(super) async fn observed() -> (Bed, PostgresConfig) {
     let mut bed = Bed::new().await;
     bed.cell = granting(&[LOCK], 100);
     let mut config = bed.postgres();
@@ -24,7 +23,7 @@ async fn observed() -> (Bed, PostgresConfig) {
     (bed, config)
 }
 
-async fn gateway(bed: &Bed, postgres: PostgresConfig) -> Running {
+pub(super) async fn observing_gateway(bed: &Bed, postgres: PostgresConfig) -> Running {
     bed.gateway_with(|config| {
         (config.policy, config.upstream) = (Policy::Observe, Upstream::Postgres(postgres));
     })
@@ -34,7 +33,7 @@ async fn gateway(bed: &Bed, postgres: PostgresConfig) -> Running {
 #[tokio::test]
 async fn a_login_is_fenced_and_need_not_be_listed_yet() {
     let (bed, config) = observed().await;
-    let gateway = gateway(&bed, config).await;
+    let gateway = observing_gateway(&bed, config).await;
     let url = |token| bed.url(&login(&[(LOCK, token)], "app"), gateway.address);
     let old = connect(&url(5)).await;
     run(&old, WRITE).await;
@@ -51,12 +50,12 @@ async fn fenced_users_and_read_only_sessions_stay_in_force() {
     let (bed, config) = observed().await;
     let (mut listing, mut read_only) = (config.clone(), config);
     listing.fenced_users = vec!["app".into()];
-    let listing = gateway(&bed, listing).await;
+    let listing = observing_gateway(&bed, listing).await;
     let without_lock = try_connect(&bed.url("app", listing.address)).await;
     assert_eq!(refused(without_lock).0, "FN002");
 
     read_only.unguarded = Unguarded::ReadOnly;
-    let read_only = gateway(&bed, read_only).await;
+    let read_only = observing_gateway(&bed, read_only).await;
     assert_ne!(code(&bed.app(&read_only).await, WRITE).await, "");
     let guess = bed.url(&login(&[(LOCK, 5)], "app"), read_only.address);
     assert_eq!(refused(try_connect(&guess).await).0, "FN003");
@@ -66,14 +65,7 @@ async fn fenced_users_and_read_only_sessions_stay_in_force() {
 async fn a_damaged_rule_stops_nothing_and_a_damaged_fence_only_tickets() {
     let (bed, _) = observed().await;
     let (dir, admin) = (bed.dir.path(), bed.admin().await);
-    let top = format!(
-        "policy = 'observe'\nmetrics = 'unix:{}/metrics'",
-        dir.display()
-    );
-    let gateway = start_gateway(&write_config(
-        &bed,
-        &format!("{top}\n{}", bed.config_text()),
-    ));
+    let gateway = gateway_with_metrics(&bed, bed.settings().set("policy", "observe"));
     let app = connect(&bed.url("app", gateway.address)).await;
     let present = format!(
         "select set_config('fence.ticket', '{}', true)",
@@ -86,11 +78,8 @@ async fn a_damaged_rule_stops_nothing_and_a_damaged_fence_only_tickets() {
     until(async || value("lockd_gateway_problems").await > 0).await;
     run(&app, &present).await;
 
-    run(
-        &admin,
-        "alter table fence.epoch disable trigger keep_pinned",
-    )
-    .await;
+    let damage = "alter table fence.epoch disable trigger keep_pinned";
+    run(&admin, damage).await;
     gateway.signal(Signal::HUP);
     until(async || value("lockd_gateway_fence_open").await == 1).await;
     assert_eq!(code(&app, &present).await, "FN004");
@@ -101,7 +90,7 @@ async fn a_damaged_rule_stops_nothing_and_a_damaged_fence_only_tickets() {
 async fn the_databases_list_of_refusals_alone_is_called_incomplete() {
     let (bed, _) = observed().await;
     run(&bed.bypass().await, WRITE).await;
-    let file = write_config(&bed, &format!("policy = 'observe'\n{}", bed.config_text()));
+    let file = bed.settings().set("policy", "observe").write(&bed.dir);
     let mut refusals = Command::new(env!("CARGO_BIN_EXE_gateway"));
     let output = refusals.args(["refusals", "--config"]).arg(file).output();
     let output = output.unwrap();
@@ -117,6 +106,6 @@ async fn no_gateway_serves_on_an_older_fence_that_observes() {
     assert!(!is_open().await);
     let older = "update pg_proc set prosrc = regexp_replace(prosrc, '-- revision \\d+', \
                  '-- revision 9') where proname = 'is_guarded'";
-    run(&bed.admin().await, older).await;
+    bed.sql(older).await;
     assert!(is_open().await);
 }

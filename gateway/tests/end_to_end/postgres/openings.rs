@@ -1,11 +1,12 @@
 //! A holder's `BEGIN` and its newly admitted ticket, which the gateway answers itself and sends
 //! with the next statement.
 
-use crate::common::raw::{Raw, execute, msg, parse, pbe, query, sync};
+use crate::common::raw::{Raw, bind_values, execute, msg, parse, pbe, query, sync};
 use crate::common::{Bed, ticket};
 use crate::postgres::batches::WRITE;
 use crate::postgres::kept_locks::holder;
-use crate::postgres::transaction_tickets::{PRESENT, bind_values, local, routes, run};
+use crate::postgres::routes::{Route, routes};
+use crate::postgres::transaction_tickets::{PRESENT, local};
 
 fn present(token: u64) -> String {
     PRESENT.replace("$1", &format!("'{}'", ticket("orders/1", token)))
@@ -54,7 +55,7 @@ async fn exchange(raw: &mut Raw, unit: &[u8]) -> Vec<(u8, Vec<u8>)> {
 async fn a_held_ticket_gets_the_same_answers_as_a_forwarded_one() {
     let bed = Bed::new().await;
     let (routes, mut token) = (routes(&bed).await, 10);
-    for (route, address) in &routes.addresses {
+    for Route { name, address, .. } in &routes {
         let mut raw = holder(&bed, *address, "orders/first").await;
         for number in 0..presentations(0).len() {
             for next in ["show fence.scope", "deallocate all", WRITE, "rollback"] {
@@ -66,7 +67,7 @@ async fn a_held_ticket_gets_the_same_answers_as_a_forwarded_one() {
                     let presented = exchange(&mut raw, unit).await;
                     answers.push((presented, raw.ask(next).await, raw.ask("commit").await));
                 }
-                assert_eq!(answers[0], answers[1], "{route}, form {number}, {next}");
+                assert_eq!(answers[0], answers[1], "{name}, form {number}, {next}");
             }
         }
     }
@@ -77,7 +78,7 @@ async fn no_work_runs_behind_a_held_ticket_that_has_become_stale() {
     let bed = Bed::new().await;
     let (routes, admin, mut token) = (routes(&bed).await, bed.admin().await, 10);
     let write = "insert into free values (1)";
-    for (route, address) in &routes.addresses {
+    for Route { name, address, .. } in &routes {
         for work in [
             query(&format!("{write}; commit")),
             [pbe(write), pbe("commit"), sync()].concat(),
@@ -86,15 +87,15 @@ async fn no_work_runs_behind_a_held_ticket_that_has_become_stale() {
         ] {
             token += 2;
             let mut old = holder(&bed, *address, "orders/first").await;
-            let mut new = bed.raw(routes.addresses[0].1).await;
-            assert_eq!(run(&mut old, &["begin", &present(token)]).await, "ok ok");
+            let mut new = bed.raw(routes[0].address).await;
+            assert_eq!(old.run(&["begin", &present(token)]).await, "ok ok");
             let successor = ["begin", &local("orders/1", token + 1), "commit"];
-            assert_eq!(run(&mut new, &successor).await, "ok ok ok");
+            assert_eq!(new.run(&successor).await, "ok ok ok");
             // On a slow machine the pin is taken first, and the successor ends the backend.
             old.try_send(&work).await;
             let said = old.until(1).await;
             let is_refused = ["FN001", "error 57P01"].map(|it| said[0].starts_with(it));
-            assert!(is_refused.contains(&true), "{route}: {said:?}");
+            assert!(is_refused.contains(&true), "{name}: {said:?}");
             while old.receive().await.is_some() {}
             assert!(admin.query("table free", &[]).await.unwrap().is_empty());
         }
@@ -109,7 +110,7 @@ async fn the_servers_timeout_ends_a_client_that_pauses_after_its_opening() {
         let mut raw = holder(&bed, gateway.address, "orders/first").await;
         raw.ask("set idle_in_transaction_session_timeout = '1s'")
             .await;
-        run(&mut raw, opening).await;
+        raw.run(opening).await;
         assert!(raw.until(1).await[0].starts_with("error 25P03"));
     }
 }

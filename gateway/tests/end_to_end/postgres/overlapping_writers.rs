@@ -6,15 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::JoinSet;
 
-use crate::common::raw::{Raw, query};
-use crate::common::{Bed, Running};
+use crate::common::Bed;
+use crate::common::raw::query;
+use crate::postgres::schema::run;
 use crate::postgres::unbound::Unbound;
 
 const WRITERS: usize = 8;
-
-async fn holder(bed: &Bed, gateway: &Running, lock: &str, token: u64) -> Raw {
-    bed.raw_holder(gateway.address, &[(lock, token)]).await
-}
 
 /// Starts writers under token 100, whose transactions each take at least `seconds`. Then runs `sql`
 /// as the administrator, and asserts that a holder of `next` is admitted.
@@ -22,12 +19,12 @@ async fn admit_amid_writers(seconds: f64, sql: &str, next: (&str, u64)) {
     let bed = Bed::new().await;
     let admin = bed.admin().await;
     let create = "create table journal (n int); grant all on journal to public";
-    admin.batch_execute(create).await.unwrap();
+    run(&admin, create).await;
     bed.guard("journal", "orders/%").await;
     let gateway = bed.transaction_gateway(None).await;
     let (stop, mut writers) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
     for _ in 0..WRITERS {
-        let mut raw = holder(&bed, &gateway, "orders/1", 100).await;
+        let mut raw = bed.raw_holder(gateway.address, &[("orders/1", 100)]).await;
         let write = query(&format!(
             "insert into journal values (1); select pg_sleep({seconds} * (1 + random()))"
         ));
@@ -41,8 +38,8 @@ async fn admit_amid_writers(seconds: f64, sql: &str, next: (&str, u64)) {
             }
         });
     }
-    admin.batch_execute(sql).await.unwrap();
-    let mut next = holder(&bed, &gateway, next.0, next.1).await;
+    run(&admin, sql).await;
+    let mut next = bed.raw_holder(gateway.address, &[next]).await;
     let write = query("insert into journal values (2)");
     assert_eq!(next.outcome(&write, 1).await, ["done INSERT 0 1"]);
     stop.store(true, Ordering::Relaxed);
@@ -81,8 +78,9 @@ async fn a_new_era_ends_an_open_transaction_in_both_modes() {
             false => bed.raw_holder(gateway.address, &tickets).await,
         };
         assert_eq!(old.outcome(&write, 1).await[1], "done UPDATE 1");
-        admin.batch_execute("truncate fence.hw").await.unwrap();
-        holder(&bed, &gateway, "orders/2", 1 << 40).await;
+        run(&admin, "truncate fence.hw").await;
+        bed.raw_holder(gateway.address, &[("orders/2", 1 << 40)])
+            .await;
         assert_eq!(old.until(1).await.last().unwrap(), "closed");
         assert_eq!(bed.value("orders").await, "start");
     }

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
+use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, queries, query, sync, unit, units};
 use crate::common::{
-    Bed, SHORT_TIMEOUT, connect, in_time, present, refused, try_connect, under, until,
+    Bed, SHORT_TIMEOUT, in_time, present, refused, start_server, try_connect, under, until,
 };
+use crate::postgres::schema::run;
+use crate::postgres::without_rules::count;
 
 fn copy_rows(rows: &[u32]) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -30,49 +32,26 @@ async fn a_session_is_idle_after_every_kind_of_exchange() {
     let early_sync = [pbe(COPY_IN), sync(), copy_rows(&[121]), sync()].concat();
     let late_sync = [pbe(COPY_IN), copy_rows(&[122]), sync()].concat();
     let fails_first = [query("copy nosuch from stdin"), copy_rows(&[1])].concat();
+    let several = query("select 1; select 1/0; select 2");
+    let skipped = unit(&["select 1/0", "select 1"]);
+    let flush = [pbe("select 1"), msg(b'H', b""), unit(&["select 2"])].concat();
+    let simple_copy = [query(COPY_IN), copy_rows(&[120])].concat();
+    let given_up = [query(COPY_IN), msg(b'f', b"no\0")].concat();
     let exchanges: Vec<(&str, Vec<u8>, usize)> = vec![
         ("query", query("select 1"), 1),
         ("empty query", query(""), 1),
-        (
-            "error in several statements",
-            query("select 1; select 1/0; select 2"),
-            1,
-        ),
-        (
-            "error, skip to the sync",
-            [pbe("select 1/0"), pbe("select 1"), sync()].concat(),
-            1,
-        ),
-        (
-            "two units",
-            [pbe("select 1/0"), sync(), pbe("select 1"), sync()].concat(),
-            2,
-        ),
-        (
-            "flush",
-            [pbe("select 1"), msg(b'H', b""), pbe("select 2"), sync()].concat(),
-            1,
-        ),
+        ("error in several statements", several, 1),
+        ("error, skip to the sync", skipped, 1),
+        ("two units", units(&["select 1/0", "select 1"]), 2),
+        ("flush", flush, 1),
         ("function call", msg(b'F', b"\0\0\x05\x13\0\0\0\0\0\0"), 1),
-        (
-            "simple copy",
-            [query(COPY_IN), copy_rows(&[120])].concat(),
-            1,
-        ),
+        ("simple copy", simple_copy, 1),
         ("copy with an early sync", early_sync, 1),
         ("copy with a late sync", late_sync, 1),
-        (
-            "copy given up",
-            [query(COPY_IN), msg(b'f', b"no\0")].concat(),
-            1,
-        ),
+        ("copy given up", given_up, 1),
         ("copy that fails first", fails_first, 1),
         ("copy out", query("copy orders to stdout"), 1),
-        (
-            "many units",
-            [pbe("select 1"), sync()].concat().repeat(200),
-            200,
-        ),
+        ("many units", unit(&["select 1"]).repeat(200), 200),
         ("discard", query("discard all"), 1),
     ];
     let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
@@ -104,30 +83,20 @@ async fn copy_in_is_fenced_and_large_copies_pass_both_ways() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let mut raw = bed.raw(gateway.address).await;
-    let said = raw
-        .outcome(&[query(COPY_IN), copy_rows(&[5])].concat(), 1)
-        .await;
+    let copy = |rows: &[u32]| [query(COPY_IN), copy_rows(rows)].concat();
+    let said = raw.outcome(&copy(&[5]), 1).await;
     assert!(said[0].starts_with("FN002"), "{said:?}");
     let mut raw = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let rows: Vec<u32> = (100..30_100).collect();
-    let said = raw
-        .outcome(&[query(COPY_IN), copy_rows(&rows)].concat(), 1)
-        .await;
-    assert_eq!(said, ["done COPY 30000"]);
+    assert_eq!(raw.outcome(&copy(&rows), 1).await, ["done COPY 30000"]);
     let app = bed.app(&gateway).await;
     let sql = "select repeat('x', 5000000) || string_agg(v, '') from orders";
     let text: String = app.query_one(sql, &[]).await.unwrap().get(0);
     assert!(text.len() > 5_100_000);
     let long = "y".repeat(3_000_000);
-    let back: i32 = app
-        .query_one("select length($1::text)", &[&long])
-        .await
-        .unwrap()
-        .get(0);
-    assert_eq!(back, 3_000_000);
-    app.batch_execute(&format!("select '{long}'"))
-        .await
-        .unwrap();
+    let back = app.query_one("select length($1::text)", &[&long]).await;
+    assert_eq!(back.unwrap().get::<_, i32>(0), 3_000_000);
+    run(&app, &format!("select '{long}'")).await;
 }
 
 #[tokio::test]
@@ -135,12 +104,9 @@ async fn notifications_arrive_while_the_session_is_silent() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let mut listener = bed.raw(gateway.address).await;
-    assert_eq!(
-        listener.outcome(&query("listen news"), 1).await,
-        ["done LISTEN"]
-    );
+    assert_eq!(listener.say(&["listen news"]).await, ["done LISTEN"]);
     let app = bed.app(&gateway).await;
-    app.batch_execute("notify news, 'hello'").await.unwrap();
+    run(&app, "notify news, 'hello'").await;
     let (kind, body) = listener.receive().await.unwrap();
     assert_eq!(kind, b'A');
     assert!(body.ends_with(b"news\0hello\0"));
@@ -177,31 +143,14 @@ async fn cancel_request_works_through_any_gateway() {
     let bed = Bed::new().await;
     let (gateway, other) = (bed.gateway().await, bed.gateway().await);
     let mut raw = bed.raw(gateway.address).await;
-    raw.send(&query("select pg_sleep(60)")).await;
-    let admin = bed.admin().await;
-    let running = format!(
-        "select wait_event is not distinct from 'PgSleep' from pg_stat_activity where pid = {}",
-        raw.pid
-    );
-    until(async || {
-        admin
-            .query_one(&running, &[])
-            .await
-            .unwrap()
-            .get::<_, bool>(0)
-    })
-    .await;
-    assert!(
-        answer_to(other.address, &raw.cancel_request())
-            .await
-            .is_empty()
-    );
+    fall_asleep(&bed, &mut raw).await;
+    cancel(other.address, &raw).await;
     let said = raw.until(1).await;
     assert!(
         said.iter().any(|word| word.starts_with("error 57014")),
         "{said:?}"
     );
-    assert_eq!(raw.outcome(&query("select 1"), 1).await, ["done SELECT 1"]);
+    assert_eq!(raw.say(&["select 1"]).await, ["done SELECT 1"]);
 }
 
 /// A client that cancels continues once the connection of its cancel request is closed.
@@ -211,14 +160,23 @@ async fn a_finished_cancel_spares_the_next_statement() {
     let gateway = bed.gateway().await;
     let mut raw = bed.raw(gateway.address).await;
     for _ in 0..100 {
-        assert!(
-            answer_to(gateway.address, &raw.cancel_request())
-                .await
-                .is_empty()
-        );
-        let said = raw.outcome(&query("select pg_sleep(0.005)"), 1).await;
+        cancel(gateway.address, &raw).await;
+        let said = raw.say(&["select pg_sleep(0.005)"]).await;
         assert_eq!(said, ["done SELECT 1"]);
     }
+}
+
+/// Sends a statement that takes a minute, and waits until it runs.
+async fn fall_asleep(bed: &Bed, raw: &mut Raw) {
+    raw.send(&query("select pg_sleep(60)")).await;
+    let (admin, pid) = (bed.admin().await, raw.pid);
+    let sleeping = format!("pg_stat_activity where pid = {pid} and wait_event = 'PgSleep'");
+    until(async || count(&admin, &sleeping).await == 1).await;
+}
+
+/// Cancels a client's statement, and asserts that the request gets no answer.
+async fn cancel(address: SocketAddr, raw: &Raw) {
+    assert!(answer_to(address, &raw.cancel_request()).await.is_empty());
 }
 
 /// Sends these bytes, and returns all output until the other side closes.
@@ -281,10 +239,7 @@ async fn hostile_bytes_end_their_own_session_only() {
         }
     }
     drop(raw);
-    assert_eq!(
-        witness.outcome(&query("select 1"), 1).await,
-        ["done SELECT 1"]
-    );
+    assert_eq!(witness.say(&["select 1"]).await, ["done SELECT 1"]);
 }
 
 #[tokio::test]
@@ -301,7 +256,7 @@ async fn endless_pipelining_meets_backpressure() {
     in_time(read.read_exact(&mut answers)).await.unwrap();
     assert!(answers.chunks(6).all(|answer| answer == b"Z\0\0\0\x05I"));
     raw = bed.raw(gateway.address).await;
-    assert_eq!(raw.outcome(&query("select 1"), 1).await, ["done SELECT 1"]);
+    assert_eq!(raw.say(&["select 1"]).await, ["done SELECT 1"]);
     drop(writer.await.unwrap());
 }
 
@@ -320,11 +275,7 @@ async fn a_half_closed_client_gets_all_responses() {
     let gateway = bed.gateway().await;
     let raw = bed.raw(gateway.address).await;
     let mut stream = raw.into_stream();
-    let last = [
-        query("select pg_sleep(0.2)"),
-        query("insert into free values (77)"),
-    ]
-    .concat();
+    let last = queries(&["select pg_sleep(0.2)", "insert into free values (77)"]);
     stream.write_all(&last).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut answers = Vec::new();
@@ -336,17 +287,11 @@ async fn a_half_closed_client_gets_all_responses() {
 async fn at_the_limit_logins_wait_and_cancel_requests_pass() {
     let bed = Bed::new().await;
     let gateway = bed.gateway_with(|config| config.connections = 1).await;
-    let (admin, mut first) = (bed.admin().await, bed.raw(gateway.address).await);
+    let mut first = bed.raw(gateway.address).await;
     let mut second = Box::pin(bed.raw(gateway.address));
     let is_cancelled = async {
-        first.send(&query("select pg_sleep(60)")).await;
-        let sleeps = "select from pg_stat_activity where pid = $1 and wait_event = 'PgSleep'";
-        until(async || !admin.query(sleeps, &[&first.pid]).await.unwrap().is_empty()).await;
-        assert!(
-            answer_to(gateway.address, &first.cancel_request())
-                .await
-                .is_empty()
-        );
+        fall_asleep(&bed, &mut first).await;
+        cancel(gateway.address, &first).await;
         let said = first.outcome(b"", 1).await;
         assert!(said[0].starts_with("error 57014"), "{said:?}");
     };
@@ -355,10 +300,7 @@ async fn at_the_limit_logins_wait_and_cancel_requests_pass() {
         () = is_cancelled => {}
     }
     drop(first);
-    assert_eq!(
-        second.await.outcome(&query("select 1"), 1).await,
-        ["done SELECT 1"]
-    );
+    assert_eq!(second.await.say(&["select 1"]).await, ["done SELECT 1"]);
 }
 
 #[tokio::test]
@@ -379,13 +321,7 @@ async fn connection_failures_become_postgresql_errors() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let nobody = closed.local_addr().unwrap();
-    let gateway = bed
-        .gateway_with(|config| {
-            if let gateway::config::Upstream::Postgres(postgres) = &mut config.upstream {
-                postgres.port = nobody.port();
-            }
-        })
-        .await;
+    let gateway = bed.gateway_where(|it| it.port = nobody.port()).await;
     let (code, message) = refused(try_connect(&bed.url("app", gateway.address)).await);
     assert!(
         code == "57P03" && message.contains(&nobody.to_string()),
@@ -408,15 +344,14 @@ async fn readiness(gateway: SocketAddr) -> String {
 
 #[tokio::test]
 async fn a_crash_mid_statement_gives_a_clear_error() {
-    let server = Arc::new(crate::common::start_server());
-    let bed = Bed::on(server).await;
+    let mut bed = Bed::on(Arc::new(start_server())).await;
     let gateway = bed.gateway().await;
     let mut raw = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let admin = bed.admin().await;
     // One backend is terminated: the server's own error reaches the client.
     raw.send(&query("select pg_sleep(60)")).await;
     let end = format!("select pg_terminate_backend({})", raw.pid);
-    admin.batch_execute(&end).await.unwrap();
+    run(&admin, &end).await;
     let said = raw.until(1).await;
     assert!(
         said.iter().any(|word| word.starts_with("error 57P01")),
@@ -425,36 +360,16 @@ async fn a_crash_mid_statement_gives_a_clear_error() {
     // The whole server crashes, and restarts.
     let mut raw = bed.raw(gateway.address).await;
     raw.send(&query("select pg_sleep(60)")).await;
-    let (mut server, bed) = take_server(bed);
-    server.crash();
+    bed.own_server().crash();
     let said = raw.until(1).await;
     assert!(
         said.iter()
             .any(|word| word.starts_with("error 57P0") || word.starts_with("error 08006")),
         "{said:?}"
     );
-    let (code, _) = refused(try_connect(&bed.url(&gateway)).await);
+    let (code, _) = refused(try_connect(&bed.url("app", gateway.address)).await);
     assert_eq!(code, "57P03");
-    server.run().unwrap();
-    let app = connect(&bed.url(&gateway)).await;
-    app.batch_execute("select 1").await.unwrap();
-}
-
-/// The remaining parts of a test fixture after its server has been moved out.
-struct Rest {
-    database: String,
-}
-
-impl Rest {
-    fn url(&self, gateway: &crate::common::Running) -> String {
-        format!("postgres://app@{}/{}", gateway.address, self.database)
-    }
-}
-
-fn take_server(bed: Bed) -> (lockd_testbed::Server, Rest) {
-    let (server, database) = (bed.0.server, bed.0.database);
-    (
-        Arc::into_inner(server).expect("the server is shared"),
-        Rest { database },
-    )
+    bed.own_server().run().unwrap();
+    let app = bed.app(&gateway).await;
+    run(&app, "select 1").await;
 }

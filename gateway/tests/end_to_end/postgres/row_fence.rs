@@ -1,9 +1,10 @@
 //! PostgreSQL's fence in row mode, as applications see it through the gateway.
 
-use crate::common::raw::query;
 use crate::common::{
-    Bed, attempt, connect, granted, present, refused, start_server_with, try_connect, under,
+    Bed, attempt, connect, present, refused, start_server_with, try_connect, under,
 };
+use crate::postgres::schema::run;
+use crate::scenarios::lost_marks::assert_only_granted_tokens_are_admitted;
 
 #[tokio::test]
 async fn a_stale_refusal_names_the_lock_and_both_tokens() {
@@ -48,9 +49,9 @@ async fn writes_without_a_ticket_are_refused_and_reads_are_free() {
         assert!(message.contains("orders/%"), "{message}");
     }
     app.query("select * from orders", &[]).await.unwrap();
-    app.batch_execute("update free set v = 'x'").await.unwrap();
+    run(&app, "update free set v = 'x'").await;
     let app = bed.holder(gateway.address, &[("stock/1", 3)]).await;
-    app.batch_execute("update stock set v = 'x'").await.unwrap();
+    run(&app, "update stock set v = 'x'").await;
     let (code, _) = refused(app.batch_execute("update orders set v = 'x'").await);
     assert_eq!(code, "FN002");
 }
@@ -61,10 +62,7 @@ async fn a_writer_that_goes_past_the_gateway_is_refused() {
     let gateway = bed.gateway().await;
     let _holder = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     let bypass = bed.bypass().await;
-    assert_eq!(
-        refused(bypass.batch_execute("update orders set v = 'x'").await).0,
-        "FN002"
-    );
+    assert_eq!(attempt(&bypass, "update orders set v = 'x'").await, "FN002");
     let presented = under(&[("orders/1", 3)], "update orders set v = 'x'");
     assert_eq!(attempt(&bypass, &presented).await, "FN002");
     for sql in [
@@ -77,12 +75,8 @@ async fn a_writer_that_goes_past_the_gateway_is_refused() {
     ] {
         assert_eq!(refused(bypass.batch_execute(sql).await).0, "42501", "{sql}");
     }
-    let replica = refused(
-        bypass
-            .batch_execute("set session_replication_role = replica")
-            .await,
-    );
-    assert_eq!(replica.0, "42501");
+    let replica = "set session_replication_role = replica";
+    assert_eq!(attempt(&bypass, replica).await, "42501");
 }
 
 /// A schema that shadows each of the server's plain functions and operators, and some types, with a
@@ -123,7 +117,7 @@ const TRAPS: &str = "
 async fn guards_ignore_the_writers_search_path() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    bed.admin().await.batch_execute(TRAPS).await.unwrap();
+    bed.sql(TRAPS).await;
     let path = "set search_path = traps, pg_catalog, public";
     let write = "update public.orders set v = null";
     // The fence's functions are compiled at their first call. Test that call both under the
@@ -137,7 +131,7 @@ async fn guards_ignore_the_writers_search_path() {
             (bed.holder(gateway.address, &[orders, stock]).await, "ok"),
         ] {
             let _ = app.batch_execute(at_first).await;
-            app.batch_execute(path).await.unwrap();
+            run(&app, path).await;
             assert_eq!(attempt(&app, "select 1 = 1").await, "P0001");
             assert_eq!(attempt(&app, write).await, expected);
         }
@@ -177,7 +171,7 @@ async fn untracked_activity_does_not_block_admission() {
         "alter role app in database {} set track_activities = off",
         bed.database
     );
-    bed.admin().await.batch_execute(&hide).await.unwrap();
+    bed.sql(&hide).await;
     let write = "update orders set v = 'x' where id = 1";
     let gateways = [bed.gateway().await, bed.transaction_gateway(None).await];
     for (gateway, token) in gateways.iter().zip([10, 20]) {
@@ -186,7 +180,7 @@ async fn untracked_activity_does_not_block_admission() {
         let new = bed
             .holder(gateway.address, &[("orders/1", token + 1)])
             .await;
-        new.batch_execute(write).await.unwrap();
+        run(&new, write).await;
         assert!(old.batch_execute("commit").await.is_err());
     }
 }
@@ -194,20 +188,15 @@ async fn untracked_activity_does_not_block_admission() {
 #[tokio::test]
 async fn a_guard_covers_partitions_and_whatever_writes_to_them() {
     let bed = Bed::new().await;
-    let admin = bed.admin().await;
-    admin
-        .batch_execute(
-            "drop table orders;
-             create table orders (id int, v text) partition by range (id);
-             create table orders_1 partition of orders for values from (0) to (10);
-             create table orders_2 partition of orders for values from (10) to (20);
-             create view orders_view as select * from orders_1;
-             create function hidden() returns int language sql as
-               'insert into orders_1 values (3, ''h'') returning 1';
-             grant all on orders, orders_1, orders_2, orders_view to public",
-        )
-        .await
-        .unwrap();
+    let partitioned = "drop table orders;
+        create table orders (id int, v text) partition by range (id);
+        create table orders_1 partition of orders for values from (0) to (10);
+        create table orders_2 partition of orders for values from (10) to (20);
+        create view orders_view as select * from orders_1;
+        create function hidden() returns int language sql as
+          'insert into orders_1 values (3, ''h'') returning 1';
+        grant all on orders, orders_1, orders_2, orders_view to public";
+    bed.sql(partitioned).await;
     bed.install().await;
     let gateway = bed.gateway().await;
     let app = bed.app(&gateway).await;
@@ -225,7 +214,7 @@ async fn a_guard_covers_partitions_and_whatever_writes_to_them() {
     }
     let app = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     for sql in writes {
-        app.batch_execute(sql).await.unwrap();
+        run(&app, sql).await;
     }
 }
 
@@ -235,9 +224,9 @@ async fn two_gateways_in_front_of_one_server_are_one_fence() {
     let (one, two) = (bed.gateway().await, bed.gateway().await);
     for token in (10..20).step_by(2) {
         let a = bed.holder(one.address, &[("orders/1", token)]).await;
-        a.batch_execute("update orders set v = 'a'").await.unwrap();
+        run(&a, "update orders set v = 'a'").await;
         let b = bed.holder(two.address, &[("orders/1", token + 1)]).await;
-        b.batch_execute("update orders set v = 'b'").await.unwrap();
+        run(&b, "update orders set v = 'b'").await;
         assert_eq!(attempt(&a, "update orders set v = 'late'").await, "ended");
     }
     assert_eq!(bed.value("orders").await, "b");
@@ -261,35 +250,23 @@ async fn unsupported_logins_and_statements_are_refused() {
     );
     let other = format!("postgres://app@{}/postgres", gateway.address);
     assert_eq!(refused(try_connect(&other).await).0, "3D000");
-    let parameters = [
-        ("user", "app"),
-        ("database", bed.database.as_str()),
-        ("replication", "database"),
-    ];
-    let said = crate::common::raw::Raw::try_connect(gateway.address, &parameters)
-        .await
-        .err()
-        .unwrap();
+    let further = [("replication", "database")];
+    let said = bed.raw_login(gateway.address, "app", &further).await;
+    let said = said.err().unwrap();
     assert!(said.starts_with("error 0A000"), "{said}");
     let app = bed.app(&gateway).await;
-    app.batch_execute("begin").await.unwrap();
+    run(&app, "begin").await;
     let (code, message) = refused(app.batch_execute("prepare transaction 'x'").await);
     assert!(
         code == "0A000" && message.contains("prepared"),
         "{code} {message}"
     );
-    app.batch_execute("rollback").await.unwrap();
+    run(&app, "rollback").await;
     assert_eq!(
         refused(app.execute("commit prepared 'x'", &[]).await).0,
         "0A000"
     );
-    let allowed = bed
-        .gateway_with(|config| {
-            if let gateway::config::Upstream::Postgres(postgres) = &mut config.upstream {
-                postgres.allow_superusers = true;
-            }
-        })
-        .await;
+    let allowed = bed.gateway_where(|it| it.allow_superusers = true).await;
     connect(&bed.url("postgres", allowed.address)).await;
 }
 
@@ -301,20 +278,14 @@ async fn a_backend_number_that_is_used_again_inherits_nothing() {
     let admin = bed.admin().await;
     // Forge a row in the fence that admits an earlier backend with the same process ID.
     let bypass = bed.bypass().await;
-    let pid: i32 = bypass
-        .query_one("select pg_backend_pid()", &[])
-        .await
-        .unwrap()
-        .get(0);
+    let pid = bypass.query_one("select pg_backend_pid()", &[]).await;
+    let pid: i32 = pid.unwrap().get(0);
     let forge = format!(
         "insert into fence.session
            select {pid}, lock, stale, token, started, addr, port, number, home from fence.session"
     );
-    admin.batch_execute(&forge).await.unwrap();
-    assert_eq!(
-        refused(bypass.batch_execute("update orders set v = 'x'").await).0,
-        "FN002"
-    );
+    run(&admin, &forge).await;
+    assert_eq!(attempt(&bypass, "update orders set v = 'x'").await, "FN002");
     // Even a leftover admission with the same client port is removed once a gateway identifies the
     // new backend.
     let mut raw = bed.raw(gateway.address).await;
@@ -323,10 +294,10 @@ async fn a_backend_number_that_is_used_again_inherits_nothing() {
            number, home from fence.session, pg_stat_activity a where a.pid = {pid} limit 1",
         pid = raw.pid
     );
-    admin.batch_execute(&forge).await.unwrap();
+    run(&admin, &forge).await;
     let identify = format!("select fence.identify({})", raw.pid);
-    admin.batch_execute(&identify).await.unwrap();
-    let said = raw.outcome(&query("update orders set v = 'x'"), 1).await;
+    run(&admin, &identify).await;
+    let said = raw.say(&["update orders set v = 'x'"]).await;
     assert!(said[0].starts_with("FN002"), "{said:?}");
 }
 
@@ -348,12 +319,12 @@ async fn a_registration_that_is_locked_when_its_session_ends_goes_later() {
     let (admin, admission) = (bed.admin().await, bed.admin().await);
     let app = bed.holder(gateway.address, &[("orders/1", 1)]).await;
     let revoke = "begin; update fence.session set stale = true";
-    admission.batch_execute(revoke).await.unwrap();
+    run(&admission, revoke).await;
     drop(app);
     let has_tried = "exists (select from pg_stat_activity where datname = current_database()
         and state = 'idle' and query like '%fence.forget%')";
     wait_until(&admin, has_tried).await;
-    admission.batch_execute("commit").await.unwrap();
+    run(&admission, "commit").await;
     wait_until(&admin, "not exists (select from fence.session)").await;
 }
 
@@ -373,7 +344,7 @@ async fn tokens_below_a_stored_floor_stay_stale_without_marks() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let floor = "update fence.floor set floor = 8";
-    bed.admin().await.batch_execute(floor).await.unwrap();
+    bed.sql(floor).await;
     let (code, message) = refused(bed.try_holder(gateway.address, &[("orders/1", 7)]).await);
     assert!(code == "FN001" && message.contains("needs 8"), "{message}");
     let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
@@ -383,44 +354,15 @@ async fn tokens_below_a_stored_floor_stay_stale_without_marks() {
 #[tokio::test]
 async fn after_a_crash_only_granted_tokens_are_admitted() {
     let mut bed = Bed::new().await;
-    let admin = bed.admin().await;
     {
         let gateway = bed.gateway().await;
         bed.holder(gateway.address, &[("orders/1", 5), ("orders/2", 6)])
             .await;
     }
     // Simulate a crash: unlogged tables are empty, and the last marks may be lost.
-    admin
-        .batch_execute(
-            "truncate fence.boot, fence.session; delete from fence.hw where lock = 'orders/2'",
-        )
-        .await
-        .unwrap();
-    bed.cell = granted(&[("orders/1", 8)], 20);
-    let gateway = bed.gateway().await;
-    let (code, message) = refused(bed.try_holder(gateway.address, &[("orders/2", 6)]).await);
-    assert!(
-        code == "FN001" && message.contains("does not grant"),
-        "{message}"
-    );
-    assert_eq!(
-        refused(bed.try_holder(gateway.address, &[("orders/1", 5)]).await).0,
-        "FN001"
-    );
-    let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
-    app.batch_execute("update orders set v = 'x'")
-        .await
-        .unwrap();
-    // This token was granted after the era began, so no lost mark can be newer, and the gateway
-    // does not ask the cell.
-    let app = bed.holder(gateway.address, &[("orders/2", 21)]).await;
-    app.batch_execute("update orders set v = 'y'")
-        .await
-        .unwrap();
-    assert_eq!(
-        refused(bed.try_holder(gateway.address, &[("orders/2", 20)]).await).0,
-        "FN001"
-    );
+    let crash = "truncate fence.boot, fence.session; delete from fence.hw where lock = 'orders/2'";
+    bed.sql(crash).await;
+    assert_only_granted_tokens_are_admitted(&mut bed).await;
 }
 
 /// Admissions must reuse their query plans, because planning would take most of their time.
@@ -442,10 +384,7 @@ async fn admissions_do_not_plan_their_statements_again() {
             "ok"
         );
     }
-    admin
-        .batch_execute("create extension pg_stat_statements")
-        .await
-        .unwrap();
+    run(&admin, "create extension pg_stat_statements").await;
     let most = "select plans, query from pg_stat_statements
                  where not toplevel and calls >= 99 order by plans desc limit 1";
     let most = admin.query_one(most, &[]).await.unwrap();

@@ -1,15 +1,20 @@
 //! Guard rules with a column in the name of the lock, so that each row needs its own lock.
 
+use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::sql::guard_sql;
 use gateway::rules::{TableLock, TableRule};
-use gateway::telemetry::findings::Severity;
+use gateway::telemetry::findings::{Finding, Severity};
 
-use crate::common::flood::{Tickets, Writers, flood, flooded_bed, rounds};
-use crate::common::mysql::{self, MysqlBed, is_mysql, run};
+use crate::common::flood::{Tickets, expect_none_stale, flooded_bed};
+use crate::common::mysql::{MysqlBed, is_mysql};
 use crate::common::raw::{Raw, msg, query};
-use crate::common::{Bed, Running, attempt, refused};
+use crate::common::{Bed, Connection, Running, refused};
+use crate::postgres::flood::gateways;
+use crate::postgres::schema::run;
 use crate::postgres::unbound::{Unbound, registered};
+use crate::postgres::without_rules::count;
+use crate::scenarios::outcomes::outcome;
 
 const TABLES: &str = "
     create table notes (id bigint primary key, v text);
@@ -121,7 +126,7 @@ const MOVING_MERGE: &str = "merge into parts p using (values ('eu')) w (r) on p.
 
 async fn guarded_bed() -> Bed {
     let bed = Bed::new().await;
-    bed.admin().await.batch_execute(TABLES).await.unwrap();
+    bed.sql(TABLES).await;
     for (table, lock) in [
         ("notes", "notes/{id}"),
         ("lines", "notes/{note_id}"),
@@ -133,14 +138,22 @@ async fn guarded_bed() -> Bed {
     bed
 }
 
+/// Asserts that a write succeeds if `named` is empty. Otherwise it must be refused for a missing
+/// ticket, with a message that contains `named`.
+async fn assert_write(app: &mut Connection, sql: &str, named: &str) {
+    match app.try_run(sql).await {
+        Ok(_) => assert_eq!(named, "", "{sql} was not refused"),
+        Err(it) => assert!(
+            !named.is_empty() && it.code == "FN002" && it.message.contains(named),
+            "{sql}: {it}"
+        ),
+    }
+}
+
 /// `late` is the result of a stale holder's write.
 async fn each_row_needs_its_own_lock(bed: &Bed, gateway: &Running, late: &str) {
-    let app = bed.app(gateway).await;
-    let (code, message) = refused(app.batch_execute(WRITES[0].0).await);
-    assert!(
-        code == "FN002" && message.contains("\"notes/1\""),
-        "{message}"
-    );
+    let mut plain = bed.0.app(gateway.address).await;
+    assert_write(&mut plain, WRITES[0].0, "\"notes/1\"").await;
     let carried = [
         ("notes/1", 5),
         ("notes/2", 5),
@@ -148,27 +161,16 @@ async fn each_row_needs_its_own_lock(bed: &Bed, gateway: &Running, late: &str) {
         (EU, 5),
         (US, 5),
     ];
-    let app = bed.holder(gateway.address, &carried).await;
+    let mut app = bed.0.holder(gateway.address, &carried).await;
     for (sql, named) in WRITES {
-        let done = app.batch_execute(sql).await;
-        if named.is_empty() {
-            done.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
-        } else {
-            let (code, message) = refused(done);
-            assert!(
-                code == "FN002" && message.contains(named),
-                "{sql}: {code} {message}"
-            );
-        }
+        assert_write(&mut app, sql, named).await;
     }
     // A newer holder of one lock makes all tickets of the session stale.
     let next = bed.holder(gateway.address, &[("notes/1", 6)]).await;
-    next.batch_execute("update notes set v = 'next' where id = 1")
-        .await
-        .unwrap();
+    run(&next, "update notes set v = 'next' where id = 1").await;
     for id in [1, 3] {
         let sql = format!("update notes set v = 'late' where id = {id}");
-        assert_eq!(attempt(&app, &sql).await, late);
+        assert_eq!(outcome(&mut app, &sql).await, late);
     }
     let mut raw = bed.raw_holder(gateway.address, &[("notes/7", 7)]).await;
     assert_eq!(copy(&mut raw, "7\tx\n").await, ["done COPY 1"]);
@@ -179,6 +181,11 @@ async fn each_row_needs_its_own_lock(bed: &Bed, gateway: &Running, late: &str) {
         said[0].starts_with("FN002") && said[0].contains("notes/8"),
         "{said:?}"
     );
+}
+
+fn problems_among(mut findings: Vec<Finding>) -> String {
+    findings.retain(|it| it.severity == Severity::Problem);
+    Vec::from_iter(findings.into_iter().map(|it| it.what)).join("; ")
 }
 
 async fn copy(raw: &mut Raw, rows: &str) -> Vec<String> {
@@ -208,7 +215,7 @@ async fn a_merge_across_partitions_needs_both_locks() {
     // No successor ends this session, so only the triggers refuse its writes.
     let old = registered(&bed, &[(EU, 5), (US, 5)]).await;
     let row = "insert into parts values ('eu', '00000000-0000-0000-0000-00000000000a', 'a')";
-    old.batch_execute(row).await.unwrap();
+    run(&old, row).await;
     let (code, message) = refused(bare.batch_execute(MOVING_MERGE).await);
     assert!(code == "FN002" && message.contains(EU), "{message}");
     let new = bed.holder(gateway.address, &[(EU, 6)]).await;
@@ -218,7 +225,7 @@ async fn a_merge_across_partitions_needs_both_locks() {
     // partition was created later.
     let admin = bed.admin().await;
     let partition = "create table parts_asia partition of parts for values in ('asia')";
-    admin.batch_execute(partition).await.unwrap();
+    run(&admin, partition).await;
     for region in ["us", "asia"] {
         let merge = MOVING_MERGE.replace("'us'", &format!("'{region}'"));
         let (code, message) = refused(new.batch_execute(&merge).await);
@@ -231,17 +238,16 @@ async fn a_merge_across_partitions_needs_both_locks() {
         ("", true),
         ("drop trigger fence_guard_row_begin on parts", false),
     ] {
-        admin.batch_execute(change).await.unwrap();
+        run(&admin, change).await;
         let row = admin.query_one(is_guarded, &[]).await.unwrap();
         assert_eq!(row.get::<_, bool>(0), expected, "{change}");
     }
     // Replacing the guard rule with one for the whole table also removes the triggers on its
     // partitions.
     bed.guard("parts", "parts/%").await;
-    let left = "select count(*) from pg_trigger where tgname like 'fence_guard_%'
+    let left = "pg_trigger where tgname like 'fence_guard_%'
         and tgrelid in (select relid from pg_partition_tree('parts'))";
-    let left: i64 = admin.query_one(left, &[]).await.unwrap().get(0);
-    assert_eq!(left, 0);
+    assert_eq!(count(&admin, left).await, 0);
 }
 
 #[tokio::test]
@@ -251,7 +257,7 @@ async fn columns_without_one_text_form_are_refused() {
     let table = "create domain amount as numeric(8, 2);
         create table odd (f float8, t timestamptz, n numeric, c char(3), j jsonb, s numeric(8, 2),
           \"Or d\"\"er\" varchar(9), d amount)";
-    admin.batch_execute(table).await.unwrap();
+    run(&admin, table).await;
     let sql = |lock: &str| {
         let lock = TableLock::parse(lock).unwrap();
         guard_sql(&TableRule::parse("odd", lock).unwrap())
@@ -266,20 +272,14 @@ async fn columns_without_one_text_form_are_refused() {
             "{code} {message}"
         );
     }
-    admin
-        .batch_execute(&sql("it's/{s}/{Or d\"er}\\{d}"))
-        .await
-        .unwrap();
+    run(&admin, &sql("it's/{s}/{Or d\"er}\\{d}")).await;
     let gateway = bed.gateway().await;
-    admin
-        .batch_execute("grant all on odd to public")
-        .await
-        .unwrap();
+    run(&admin, "grant all on odd to public").await;
     let app = bed
         .holder(gateway.address, &[("it's/1.50/x\\2.00", 3)])
         .await;
     let insert = "insert into odd (s, \"Or d\"\"er\", d) values (1.5, 'x', 2)";
-    app.batch_execute(insert).await.unwrap();
+    run(&app, insert).await;
 
     // A configuration with a lock for each row can be installed and checked, and the check notices
     // changes.
@@ -287,15 +287,7 @@ async fn columns_without_one_text_form_are_refused() {
     config.guards[0].lock = TableLock::parse("orders/{id}").unwrap();
     let url = bed.server.url("postgres", &bed.database);
     install(&config, Some(&url)).await.unwrap();
-    let problems = async |config| {
-        let findings = gateway::backend::postgres::check::check(config)
-            .await
-            .unwrap();
-        let problems = findings
-            .into_iter()
-            .filter(|f| f.severity == Severity::Problem);
-        problems.map(|f| f.what).collect::<Vec<_>>().join("; ")
-    };
+    let problems = async |config| problems_among(check(config).await.unwrap());
     assert_eq!(problems(&config).await, "");
     let by_table = bed.postgres();
     let whole_table = problems(&by_table).await;
@@ -304,14 +296,14 @@ async fn columns_without_one_text_form_are_refused() {
         "{whole_table}"
     );
     let change = "drop trigger fence_guard_update on orders";
-    admin.batch_execute(change).await.unwrap();
+    run(&admin, change).await;
     let without_update = problems(&config).await;
     assert!(
         without_update.contains("public.orders is not under guard"),
         "{without_update}"
     );
     let change = "alter table orders alter id type float8";
-    admin.batch_execute(change).await.unwrap();
+    run(&admin, change).await;
     let changed = problems(&config).await;
     assert!(changed.contains("double precision"), "{changed}");
     bed.install().await;
@@ -323,11 +315,7 @@ async fn no_stale_write_takes_effect_under_row_rules() {
     for way in [Tickets::Startup, Tickets::Unbound(Unbound::Registration)] {
         let bed = flooded_bed().await;
         bed.guard("orders", "orders/{id}").await;
-        let (one, two) = (bed.gateway().await, bed.gateway().await);
-        let gateways = [one.address, two.address];
-        let tally = flood(&bed, gateways, Writers::All, way, rounds(), false).await;
-        eprintln!("{way:?}: {tally:?}");
-        assert_eq!(tally.stale, 0, "{way:?}");
+        expect_none_stale(&bed, gateways(&bed).await, way).await;
     }
 }
 
@@ -369,7 +357,7 @@ const MARIADB_WRITES: [(&str, &str); 20] = [
 #[tokio::test]
 async fn row_lock_is_required_in_mariadb() {
     let mut bed = MysqlBed::new().await;
-    let mut admin = bed.admin().await;
+    let mut admin = bed.0.admin().await;
     // MySQL does not return a trigger's text verbatim if it contains a name with a backtick.
     let odd = if is_mysql() { "b c" } else { "b`c" };
     let odd_table = format!(
@@ -386,69 +374,41 @@ async fn row_lock_is_required_in_mariadb() {
         "insert into notes values (1, 'a'), (2, 'b'), (3, 'c'), (10, 'j')",
         "insert into remarks values (10)",
     ] {
-        run(&mut admin, sql).await.unwrap();
+        admin.run(sql).await;
     }
-    let database = bed.database.clone();
-    let rule = |table: &str, lock: &str| {
-        format!("[[guard]]\ntable = \"{table}\"\nlock = \"{database}/{lock}\"\n")
-    };
-    bed.rules = [
-        rule("notes", "notes/{id}"),
-        rule("names", "{name}"),
-        rule("it_s", &format!("odd/{{a}}/{{{odd}}}")),
-    ]
-    .concat();
-    run(&mut admin, "rename table `it's` to it_s")
-        .await
-        .unwrap();
+    bed.add_rule("notes", "notes/{id}");
+    bed.add_rule("names", "{name}");
+    bed.add_rule("it_s", &format!("odd/{{a}}/{{{odd}}}"));
+    admin.run("rename table `it's` to it_s").await;
     bed.install().await;
     let gateway = bed.gateway().await;
-    let mut app = bed.app(&gateway).await;
-    let (code, _) = mysql::refused(run(&mut app, "delete from notes where id = 1").await);
-    assert_eq!(code, "FN002");
+    let mut app = bed.0.app(gateway.address).await;
+    let delete = "delete from notes where id = 1";
+    assert_eq!(outcome(&mut app, delete).await, "FN002");
     let carried = [("notes/1", 5), ("notes/2", 5), ("odd/1.50/x y", 5)];
-    let mut app = bed.holder(gateway.address, &carried).await;
+    let mut app = bed.0.holder(gateway.address, &carried).await;
     for (sql, named) in MARIADB_WRITES {
-        let done = run(&mut app, &sql.replace("{db}", &database)).await;
-        if named.is_empty() {
-            done.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
-        } else {
-            let (code, message) = mysql::refused(done);
-            assert!(
-                code == "FN002" && message.contains(named),
-                "{sql}: {code} {message}"
-            );
-        }
+        assert_write(&mut app, &sql.replace("{db}", &bed.database), named).await;
     }
-    let insert = "insert into it_s values (1.5, 'x y')";
-    run(&mut app, insert).await.unwrap();
+    app.run("insert into it_s values (1.5, 'x y')").await;
     bed.holder(gateway.address, &[("notes/1", 6)]).await;
-    assert!(
-        run(&mut app, "update notes set v = 'late' where id = 1")
-            .await
-            .is_err()
-    );
+    let late = "update notes set v = 'late' where id = 1";
+    assert_eq!(outcome(&mut app, late).await, "FN001");
     assert_eq!(bed.value("notes").await, "x");
 
     // A row that a foreign key's cascade changes must need the same lock as the row that it
     // references.
-    let problems = async |bed: &MysqlBed| {
-        let findings = gateway::backend::mysql::check::check(&bed.mysql())
-            .await
-            .unwrap();
-        let problems = findings
-            .into_iter()
-            .filter(|f| f.severity == Severity::Problem);
-        problems.map(|f| f.what).collect::<Vec<_>>().join("; ")
-    };
+    let problems = async |bed: &MysqlBed| problems_among(bed.checked().await);
     let rules = bed.rules.clone();
-    bed.rules = rules.clone() + &rule("remarks", "notes/{note}");
+    bed.add_rule("remarks", "notes/{note}");
     bed.install().await;
     assert_eq!(problems(&bed).await, "");
-    bed.rules = rules.clone() + &rule("remarks", "remarks/{note}");
+    bed.rules.clone_from(&rules);
+    bed.add_rule("remarks", "remarks/{note}");
     bed.install().await;
     assert!(problems(&bed).await.contains("foreign key"));
-    bed.rules = rules + &rule("times", "times/{t}");
+    bed.rules = rules;
+    bed.add_rule("times", "times/{t}");
     let refused = bed.try_install(&bed.mysql()).await;
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("times.t (timestamp)"), "{refused}");

@@ -6,18 +6,19 @@ use std::process::Command;
 use std::sync::Arc;
 
 use gateway::backend::postgres::check::check;
-use gateway::config::{Config, PostgresConfig, TlsFiles, Upstream, UpstreamTls};
+use gateway::config::{TlsFiles, UpstreamTls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use crate::common::{Bed, certificate, refused, start_server_with, try_connect};
+use crate::postgres::routes::section;
+use crate::postgres::schema::run;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn required_tls_refuses_clients_without_it() {
     let bed = Bed::new().await;
     certificate(bed.dir.path());
-    let tls = "[tls]\ncertificate = \"cert.pem\"\nkey = \"key.pem\"\nrequired = true\n";
-    let file = bed.dir.path().join("gateway.toml");
-    let required = Config::parse(&file, &(bed.config_text() + tls)).unwrap();
+    let tls = "tls = { certificate = 'cert.pem', key = 'key.pem', required = true }";
+    let required = bed.parse(&bed.settings().with(tls));
     let gateway = bed.gateway_with(|config| *config = required).await;
     let url = bed.url("app", gateway.address);
     let (code, message) = refused(try_connect(&url).await);
@@ -43,16 +44,14 @@ async fn optional_tls_encrypts_the_same_sessions_as_libpq() {
         ] {
             options.files.push((name, fs::read(file).unwrap()));
         }
-        options
-            .access
-            .push("hostssl all only_plain,fence_gateway all reject".into());
-        options
-            .access
-            .push("hostnossl all only_tls all reject".into());
+        options.access.extend([
+            "hostssl all only_plain,fence_gateway all reject".into(),
+            "hostnossl all only_tls all reject".into(),
+        ]);
     });
     let with_tls = Bed::on(Arc::new(server)).await;
     let roles = "create role only_plain login; create role only_tls login";
-    with_tls.admin().await.batch_execute(roles).await.unwrap();
+    with_tls.sql(roles).await;
     let without_tls = Bed::new().await;
     let is_encrypted = |url: String| {
         let psql = lockd_testbed::postgres::programs().unwrap().join("psql");
@@ -74,7 +73,7 @@ async fn optional_tls_encrypts_the_same_sessions_as_libpq() {
             (&with_tls, "only_tls"),
             (&without_tls, "app"),
         ] {
-            let gateway = bed.gateway_with(|config| postgres(config).tls = mode).await;
+            let gateway = bed.gateway_where(|it| it.tls = mode).await;
             let direct = format!("{}?sslmode={name}", bed.server.url(user, &bed.database));
             let relayed = bed.url(user, gateway.address);
             assert_eq!(is_encrypted(relayed), is_encrypted(direct), "{name} {user}");
@@ -95,17 +94,9 @@ async fn clients_cannot_log_in_as_the_gateway() {
 async fn a_suffix_that_the_server_truncates_hides_no_role() {
     let bed = Bed::new().await;
     let role = "g".repeat(63);
-    let rename = |config: &mut Config| postgres(config).user.clone_from(&role);
-    let gateway = bed.gateway_with(rename).await;
+    let gateway = bed.gateway_where(|it| it.user.clone_from(&role)).await;
     let login = try_connect(&bed.url(&format!("{role}x"), gateway.address)).await;
     assert!(refused(login).1.contains("own role"));
-}
-
-fn postgres(config: &mut Config) -> &mut PostgresConfig {
-    match &mut config.upstream {
-        Upstream::Postgres(postgres) => postgres,
-        _ => panic!("not PostgreSQL"),
-    }
 }
 
 fn authority() -> CertifiedIssuer<'static, KeyPair> {
@@ -160,9 +151,8 @@ async fn own_logins_use_verify_ca_and_a_client_certificate() {
         own.key.display()
     );
     let url = bed.server.url("fence_gateway", &bed.database);
-    let text = bed.config_text().replace(&url, &format!("{url}{query}"));
-    let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
-    let good = postgres(&mut config).clone();
+    let mut config = bed.parse(&bed.settings().with_url(&(url + &query)));
+    let good = section(&mut config).clone();
     check(&good).await.unwrap();
 
     let mut bad = [good.clone(), good.clone(), good];
@@ -176,9 +166,7 @@ async fn own_logins_use_verify_ca_and_a_client_certificate() {
 
     let gateway = bed.gateway_with(|it| *it = config).await;
     let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
-    app.batch_execute("update orders set v = 'x'")
-        .await
-        .unwrap();
+    run(&app, "update orders set v = 'x'").await;
     // A client's session does not borrow the gateway's certificate.
     let (_, message) = refused(try_connect(&bed.url("md5_user", gateway.address)).await);
     assert!(message.contains("client certificate"), "{message}");

@@ -3,13 +3,15 @@
 
 use std::net::SocketAddr;
 
-use gateway::config::{FenceMode, Policy, Upstream};
+use gateway::config::FenceMode;
 
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
-use crate::common::{Bed, Running, granting, login, start_gateway, ticket, under, until};
-use crate::postgres::schema::{run, try_install, write_config};
-use crate::postgres::transaction_tickets::bind_values;
+use crate::common::raw::{
+    Raw, bind, bind_values, bound, execute, msg, parse, queries, query, sync, unit,
+};
+use crate::common::{Bed, Running, granting, login, tests, ticket, under, until};
+use crate::postgres::observing::{observed, observing_gateway};
+use crate::postgres::schema::run;
 use crate::postgres::without_rules::{count, gateway, gateway_with, unguarded};
 
 const LOCK: &str = "orders/1";
@@ -18,26 +20,22 @@ const GUARDED: &str = "update orders set n = n + 1 where id = 1";
 
 /// The ways to connect: without a lock, or under [`LOCK`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Connection {
+enum Binding {
     Plain,
     StartupTicket,
     Login,
 }
 
-impl Connection {
-    const ALL: [Connection; 3] = [
-        Connection::Plain,
-        Connection::StartupTicket,
-        Connection::Login,
-    ];
+impl Binding {
+    const ALL: [Binding; 3] = [Binding::Plain, Binding::StartupTicket, Binding::Login];
 
     async fn open(self, bed: &Bed, address: SocketAddr, token: u64) -> Raw {
         match self {
-            Connection::Plain => bed.raw(address).await,
-            Connection::StartupTicket => bed.raw_holder(address, &[(LOCK, token)]).await,
-            Connection::Login => {
+            Binding::Plain => bed.raw(address).await,
+            Binding::StartupTicket => bed.raw_holder(address, &[(LOCK, token)]).await,
+            Binding::Login => {
                 let user = login(&[(LOCK, token)], "app");
-                Raw::connect(address, &[("user", &user), ("database", &bed.database)]).await
+                bed.raw_login(address, &user, &[]).await.unwrap()
             }
         }
     }
@@ -48,52 +46,43 @@ fn session_forms() -> Vec<Vec<u8>> {
     let ticket = ticket("refused", 5);
     let set = format!("set fence.ticket = '{ticket}'");
     let configure = format!("select set_config('fence.ticket', '{ticket}', false)");
-    let with_values = |sql: &str, values: &[&str]| {
-        [parse("", sql), bind_values("", values), execute(), sync()].concat()
-    };
     vec![
         query(&set),
         query(&format!("/* a */ SET SESSION Fence.Ticket TO '{ticket}';")),
         query("set fence.ticket = 'nonsense'"),
         query(&configure),
-        [pbe(&set), sync()].concat(),
-        [pbe(&configure), sync()].concat(),
+        unit(&[&set]),
+        unit(&[&configure]),
         [parse("p", &set), sync(), bind("p"), execute(), sync()].concat(),
-        with_values("select set_config('fence.ticket', $1, false)", &[&ticket]),
-        with_values(
+        bound("select set_config('fence.ticket', $1, false)", &[&ticket]),
+        bound(
             "select set_config($1, $2, $3)",
             &["fence.ticket", &ticket, "f"],
         ),
-        [query("begin"), query(INSERT), query(&set), query("commit")].concat(),
-        [
-            query("begin"),
-            query("savepoint s"),
-            query(&set),
-            query("rollback to s"),
-        ]
-        .concat(),
-        [query("begin; select 1 / 0"), query(&set), query("rollback")].concat(),
-        [pbe("begin"), pbe(INSERT), pbe(&set), pbe("commit"), sync()].concat(),
+        queries(&["begin", INSERT, &set, "commit"]),
+        queries(&["begin", "savepoint s", &set, "rollback to s"]),
+        queries(&["begin; select 1 / 0", &set, "rollback"]),
+        unit(&["begin", INSERT, &set, "commit"]),
         query(&format!("{set}; {INSERT}")),
         query(&format!("{INSERT}; {set}")),
         query(&format!("{INSERT}; {configure}; {INSERT}")),
-        [pbe(&set), pbe(INSERT), sync()].concat(),
-        [pbe(INSERT), pbe(&set), pbe(INSERT), sync()].concat(),
+        unit(&[&set, INSERT]),
+        unit(&[INSERT, &set, INSERT]),
     ]
 }
 
 /// Sends each form with a write behind it, and asserts that the refusal ends the connection.
-async fn assert_all_refused(bed: &Bed, gateway: &Running, connections: &[Connection]) {
+async fn assert_all_refused(bed: &Bed, gateway: &Running, bindings: &[Binding]) {
     let (admin, mut faults) = (bed.admin().await, String::new());
-    for connection in connections {
+    for binding in bindings {
         for form in session_forms() {
-            let mut raw = connection.open(bed, gateway.address, 5).await;
+            let mut raw = binding.open(bed, gateway.address, 5).await;
             let sent = [&form[..], &query(INSERT), &query("commit"), &msg(b'X', b"")].concat();
             let said = raw.outcome(&sent, usize::MAX).await;
             let is_refused =
                 matches!(&said[..], [.., refusal, _closed] if refusal.starts_with("FN005"));
             if !is_refused {
-                faults += &format!("{connection:?}, {}: {said:?}\n", form.escape_ascii());
+                faults += &format!("{binding:?}, {}: {said:?}\n", form.escape_ascii());
                 run(&admin, "delete from free").await;
             }
         }
@@ -115,35 +104,29 @@ async fn bed_without_rules() -> Bed {
 #[tokio::test]
 async fn a_session_statement_ends_its_connection_before_the_next_write() {
     let bed = bed_without_rules().await;
-    assert_all_refused(&bed, &gateway(&bed, None).await, &Connection::ALL).await;
+    assert_all_refused(&bed, &gateway(&bed, None).await, &Binding::ALL).await;
 }
 
 #[tokio::test]
 async fn a_session_statement_ends_its_connection_under_guard_rules() {
     let bed = Bed::new().await;
-    assert_all_refused(&bed, &bed.gateway().await, &Connection::ALL[..2]).await;
+    assert_all_refused(&bed, &bed.gateway().await, &Binding::ALL[..2]).await;
 }
 
 #[tokio::test]
 async fn a_session_statement_ends_its_connection_in_transaction_mode() {
     let bed = bed_without_rules().await;
     let direct = gateway_with(&bed, |it| it.mode = FenceMode::Transaction).await;
-    assert_all_refused(&bed, &direct, &Connection::ALL).await;
+    assert_all_refused(&bed, &direct, &Binding::ALL).await;
     let pooler = PrivatePooler::start(bed.server.port(), 2);
-    assert_all_refused(&bed, &gateway(&bed, Some(&pooler)).await, &Connection::ALL).await;
+    assert_all_refused(&bed, &gateway(&bed, Some(&pooler)).await, &Binding::ALL).await;
 }
 
 #[tokio::test]
 async fn a_session_statement_ends_its_connection_although_the_fence_only_observes() {
-    let mut bed = Bed::new().await;
-    bed.cell = granting(&[LOCK], 100);
-    let mut observing = bed.postgres();
-    observing.policy = Policy::Observe;
-    try_install(&bed, &observing).await.unwrap();
-    let gateway = bed.gateway_with(|config| {
-        (config.policy, config.upstream) = (Policy::Observe, Upstream::Postgres(observing));
-    });
-    assert_all_refused(&bed, &gateway.await, &Connection::ALL).await;
+    let (bed, config) = observed().await;
+    let gateway = observing_gateway(&bed, config).await;
+    assert_all_refused(&bed, &gateway, &Binding::ALL).await;
 }
 
 /// No release has taken these forms for a session's ticket, so no working program sends them.
@@ -186,13 +169,9 @@ fn clearing_forms() -> Vec<(Vec<u8>, usize)> {
             msg(b'C', b"Sr\0"),
             sync(),
         ];
-        forms.extend([
-            (query(sql), 1),
-            ([pbe(sql), sync()].concat(), 1),
-            (prepared.concat(), 1),
-        ]);
+        forms.extend([(query(sql), 1), (unit(&[sql]), 1), (prepared.concat(), 1)]);
         if sql != "discard all" {
-            forms.push((["begin", sql, "commit"].map(query).concat(), 3));
+            forms.push((queries(&["begin", sql, "commit"]), 3));
             forms.push((query(&format!("{sql}; select 1")), 1));
         }
     }
@@ -200,22 +179,20 @@ fn clearing_forms() -> Vec<(Vec<u8>, usize)> {
 }
 
 /// Starts gateways with guard rules: in row mode, in transaction mode, and behind the pooler.
-async fn gateways(bed: &Bed, pooler: &PrivatePooler, connection: Connection) -> Vec<Running> {
+async fn gateways(bed: &Bed, pooler: &PrivatePooler, binding: Binding) -> Vec<Running> {
     let mut gateways = Vec::new();
     for (mode, pooler) in [
         (FenceMode::Row, None),
         (FenceMode::Transaction, None),
         (FenceMode::Transaction, Some(pooler.config())),
     ] {
-        let mut postgres = bed.postgres();
-        (postgres.mode, postgres.pooler) = (mode, pooler);
-        postgres
-            .fenced_users
-            .extend((connection == Connection::Login).then(|| "app".into()));
-        gateways.push(
-            bed.gateway_with(|it| it.upstream = Upstream::Postgres(postgres))
-                .await,
-        );
+        let gateway = bed.gateway_where(|it| {
+            (it.mode, it.pooler) = (mode, pooler);
+            if binding == Binding::Login {
+                it.fenced_users.push("app".into());
+            }
+        });
+        gateways.push(gateway.await);
     }
     gateways
 }
@@ -224,19 +201,17 @@ async fn gateways(bed: &Bed, pooler: &PrivatePooler, connection: Connection) -> 
 async fn clearing_statements_pass_and_change_nothing_about_the_connections_locks() {
     let mut bed = Bed::new().await;
     bed.cell = granting(&[LOCK], 100);
-    let (pooler, other) = (
-        PrivatePooler::start(bed.server.port(), 2),
-        bed.gateway().await,
-    );
+    let pooler = PrivatePooler::start(bed.server.port(), 2);
+    let other = bed.gateway().await;
     let (admin, successor) = (bed.admin().await, bed.app(&other).await);
     let mut token = 10;
-    for connection in Connection::ALL {
-        let is_plain = connection == Connection::Plain;
-        for (route, gateway) in gateways(&bed, &pooler, connection).await.iter().enumerate() {
+    for binding in Binding::ALL {
+        let is_plain = binding == Binding::Plain;
+        for (route, gateway) in gateways(&bed, &pooler, binding).await.iter().enumerate() {
             token += 2;
-            let mut raw = connection.open(&bed, gateway.address, token).await;
+            let mut raw = binding.open(&bed, gateway.address, token).await;
             for (form, ready) in clearing_forms() {
-                let context = format!("{connection:?}, route {route}, {}", form.escape_ascii());
+                let context = format!("{binding:?}, route {route}, {}", form.escape_ascii());
                 let said = raw.outcome(&form, ready).await;
                 assert!(
                     said.iter().all(|it| it.starts_with("done")),
@@ -254,7 +229,7 @@ async fn clearing_statements_pass_and_change_nothing_about_the_connections_locks
             assert_eq!(
                 raw.attempt(INSERT).await,
                 expected,
-                "{connection:?}, route {route}"
+                "{binding:?}, route {route}"
             );
             assert_eq!(count(&admin, "free").await, i64::from(is_plain));
         }
@@ -269,21 +244,4 @@ async fn an_empty_start_up_ticket_is_refused() {
     assert!(refusal.unwrap().contains("FN005"));
 }
 
-#[tokio::test]
-async fn the_key_fence_connections_has_no_effect() {
-    let bed = Bed::new().await;
-    for (value, token) in [(false, 10), (true, 20)] {
-        let section = format!("[postgres]\nfence_connections = {value}");
-        let text = bed.config_text().replace("[postgres]", &section);
-        let gateway = start_gateway(&write_config(&bed, &text));
-        let mut old = bed.raw_holder(gateway.address, &[(LOCK, token)]).await;
-        let mut new = bed.raw_holder(gateway.address, &[(LOCK, token + 1)]).await;
-        assert_eq!(old.attempt(INSERT).await, "ended", "{value}");
-        assert_eq!(new.attempt(GUARDED).await, "ok", "{value}");
-        let mut plain = bed.raw(gateway.address).await;
-        let set = format!("set fence.ticket = '{}'", ticket(LOCK, token + 1));
-        assert_eq!(plain.attempt(&set).await, "FN005", "{value}");
-        assert_eq!(plain.attempt(INSERT).await, "ended", "{value}");
-    }
-    assert_eq!(count(&bed.admin().await, "free").await, 0);
-}
+tests!(Postgres => crate::scenarios::start_up_tickets: the_key_fence_connections_has_no_effect);

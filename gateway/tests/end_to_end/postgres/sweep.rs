@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use gateway::config::{FenceMode, LockService, Upstream};
+use gateway::config::{FenceMode, LockService};
 use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
@@ -15,8 +15,10 @@ use crate::common::{
     Bed, Running, connect, refused, start_server, try_connect, until, with_startup_tickets,
 };
 use crate::postgres::batches::{Gate, WRITE};
+use crate::postgres::routes::section;
 use crate::postgres::schema::{code, run};
 use crate::postgres::transaction_tickets::local;
+use crate::postgres::without_rules::count;
 
 /// A test fixture with a database, a cell, and one gateway of each mode that sweeps old marks
 /// continuously.
@@ -36,9 +38,7 @@ impl Swept {
             let mut config = bed.config();
             config.locks = LockService::Lockd(cell.gateway_config());
             config.sweep_interval = Some(Duration::from_millis(100));
-            if let Upstream::Postgres(postgres) = &mut config.upstream {
-                postgres.mode = mode;
-            }
+            section(&mut config).mode = mode;
             let (address, serving) = process::bind(&config).await.unwrap();
             let (address, task) = (address.to_string().parse().unwrap(), tokio::spawn(serving));
             Running { address, task }
@@ -229,8 +229,7 @@ async fn a_mark_that_stays_for_a_session_keeps_its_pass() {
     run(&admin, "select fence.raise_horizon(8)").await;
     let removed = admin.query_one("select fence.remove_marks('{orders/1}', '{5}')", &[]);
     assert_eq!(removed.await.unwrap().get::<_, i64>(0), 0);
-    let passes = admin.query_one("select count(*) from fence.epoch", &[]);
-    assert_eq!(passes.await.unwrap().get::<_, i64>(0), 1);
+    assert_eq!(count(&admin, "fence.epoch").await, 1);
 
     bed.holder(gateway.address, &[("orders/1", 9)]).await;
     assert_eq!(code(&late, WRITE).await, "FN001");
@@ -265,11 +264,8 @@ async fn sweeps_during_batches_refuse_only_stale_tickets() {
                     app.batch_execute(&sql).await
                 }
                 _ => {
-                    swept
-                        .connect(gateway, ticket)
-                        .await?
-                        .batch_execute(WRITE)
-                        .await
+                    let holder = swept.connect(gateway, ticket).await?;
+                    holder.batch_execute(WRITE).await
                 }
             };
             let mut stale = Vec::new();

@@ -1,7 +1,7 @@
 //! Tickets on a real PostgreSQL: one or several, at start-up or in a pipeline.
 
 use crate::common::raw::{bind, execute, parse, pbe, query, sync};
-use crate::common::{Bed, attempt, present, refused, ticket, under};
+use crate::common::{Bed, attempt, present, refused, tests, ticket, under};
 
 #[tokio::test]
 async fn bad_and_misplaced_tickets_are_told_apart() {
@@ -22,25 +22,8 @@ async fn bad_and_misplaced_tickets_are_told_apart() {
     assert_eq!(attempt(&app, &write).await, "ok");
 }
 
-#[tokio::test]
-async fn one_stale_ticket_of_several_stops_the_whole_session() {
-    let bed = Bed::new().await;
-    let gateway = bed.gateway().await;
-    let both = [("orders/1", 5), ("orders/7", 6)];
-    let old = bed.holder(gateway.address, &both).await;
-    assert_eq!(attempt(&old, "update orders set v = 'a'").await, "ok");
-    bed.holder(gateway.address, &[("orders/1", 8)]).await;
-    assert_eq!(attempt(&old, "update orders set v = 'late'").await, "ended");
-    assert_eq!(bed.value("orders").await, "a");
-    let (code, message) = refused(bed.try_holder(gateway.address, &both).await);
-    assert_eq!(code, "FN001");
-    assert!(
-        message.contains("orders/1") && message.contains("needs 8"),
-        "{message}"
-    );
-    let rest = bed.holder(gateway.address, &both[1..]).await;
-    assert_eq!(attempt(&rest, "update orders set v = 'b'").await, "ok");
-}
+tests!(Postgres => crate::scenarios::start_up_tickets:
+    one_stale_ticket_of_several_stops_the_whole_session);
 
 #[tokio::test]
 async fn a_set_with_a_stale_ticket_closes_nothing() {
@@ -71,25 +54,15 @@ async fn a_ticket_may_come_with_the_login() {
         ("options", two),
         ("fence.ticket", good.clone()),
     ] {
-        let parameters = [
-            ("user", "app"),
-            ("database", bed.database.as_str()),
-            (name, value.as_str()),
-        ];
-        let mut raw = crate::common::raw::Raw::connect(gateway.address, &parameters).await;
-        let said = raw
-            .outcome(&query("update orders set v = 'login'"), 1)
-            .await;
+        let further = [(name, value.as_str())];
+        let raw = bed.raw_login(gateway.address, "app", &further).await;
+        let said = raw.unwrap().say(&["update orders set v = 'login'"]).await;
         assert_eq!(said, ["done UPDATE 2"]);
     }
     let stale = ticket("orders/1", 4);
     for (value, code) in [(stale.as_str(), "FN001"), ("rubbish", "FN003")] {
-        let parameters = [
-            ("user", "app"),
-            ("database", bed.database.as_str()),
-            ("fence.ticket", value),
-        ];
-        let said = crate::common::raw::Raw::try_connect(gateway.address, &parameters).await;
+        let further = [("fence.ticket", value)];
+        let said = bed.raw_login(gateway.address, "app", &further).await;
         let said = said.err().unwrap();
         assert!(said.starts_with(code), "{said}");
     }

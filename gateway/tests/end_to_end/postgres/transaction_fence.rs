@@ -6,57 +6,28 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use gateway::backend::postgres::check;
-use gateway::config::{FenceMode, PoolerConfig, PostgresConfig, Upstream, UpstreamTls};
+use gateway::config::{FenceMode, PoolerConfig, PostgresConfig, UpstreamTls};
 use gateway::telemetry::findings::Severity;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
+use crate::common::raw::{bind, execute, msg, parse, queries, query, sync, unit, units};
 use crate::common::tamper::Misspelling;
-use crate::common::{Bed, Running, attempt, granted, refused, ticket, under};
+use crate::common::{Bed, attempt, granted, refused, start_server, ticket, under};
+use crate::postgres::routes::{holder, ways};
+use crate::postgres::schema::run;
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
-
-/// A gateway in transaction mode, and the pooler behind it, if there is one.
-pub(crate) struct Way {
-    pub(crate) name: &'static str,
-    pub(crate) gateway: Running,
-    _pooler: Option<PrivatePooler>,
-}
-
-/// Starts two gateways: one direct, and one through a pooler with few connections.
-pub(crate) async fn ways(bed: &Bed) -> [Way; 2] {
-    let pooler = PrivatePooler::start(bed.server.port(), 3);
-    [
-        Way {
-            name: "direct",
-            gateway: bed.transaction_gateway(None).await,
-            _pooler: None,
-        },
-        Way {
-            name: "pooled",
-            gateway: bed.transaction_gateway(Some(&pooler)).await,
-            _pooler: Some(pooler),
-        },
-    ]
-}
-
-pub(crate) async fn holder(bed: &Bed, way: &Way, token: u64) -> Raw {
-    bed.raw_holder(way.gateway.address, &[("orders/1", token)])
-        .await
-}
 
 #[tokio::test]
 async fn a_stale_refusal_names_the_lock_and_both_tokens() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
-        let address = way.gateway.address;
+        let address = way.address;
         let a = bed.holder(address, &[("orders/42 ü", token)]).await;
-        a.batch_execute(WRITE).await.unwrap();
+        run(&a, WRITE).await;
         let b = bed.holder(address, &[("orders/42 ü", token + 1)]).await;
-        b.batch_execute("update orders set v = 'b' where id = 1")
-            .await
-            .unwrap();
+        run(&b, "update orders set v = 'b' where id = 1").await;
         let late = a.batch_execute(WRITE).await.unwrap_err();
         let error = late.as_db_error().unwrap();
         assert_eq!(error.code().code(), "FN001", "{}", way.name);
@@ -88,7 +59,7 @@ async fn sharing_a_holders_connection_allows_no_writes() {
         let with = bed.holder(gateway.address, &[("orders/1", 5)]).await;
         let without = bed.app(&gateway).await;
         for _ in 0..5 {
-            with.batch_execute(WRITE).await.unwrap();
+            run(&with, WRITE).await;
             let (code, message) = refused(without.batch_execute(WRITE).await);
             assert_eq!(code, "FN002", "{message}");
             assert!(message.contains("orders/%"), "{message}");
@@ -111,170 +82,68 @@ async fn sharing_a_holders_connection_allows_no_writes() {
 async fn every_kind_of_transaction_gets_the_tickets() {
     let bed = Bed::new().await;
     let long = format!("{WRITE}; select '{}'", "x".repeat(300_000));
-    let copy = [
-        query("copy orders (id, v) from stdin"),
-        msg(b'd', b"900\tx\n"),
-        msg(b'c', b""),
-        query("delete from orders where id = 900"),
-    ]
-    .concat();
-    let early_copy = [
-        pbe("copy orders (id, v) from stdin"),
-        sync(),
-        msg(b'd', b"900\tx\n"),
-        msg(b'c', b""),
-        sync(),
-        query("delete from orders where id = 900"),
-    ]
-    .concat();
-    let in_one = |statements: &[&str]| query(&statements.join("; "));
-    let each = |statements: &[&str]| {
-        statements
-            .iter()
-            .flat_map(|s| query(s))
-            .collect::<Vec<u8>>()
-    };
-    let units = |statements: &[&str]| {
-        let unit = |s: &&str| [pbe(s), sync()].concat();
-        statements.iter().flat_map(unit).collect::<Vec<u8>>()
-    };
-    let one_unit = |statements: &[&str]| {
-        let parts: Vec<u8> = statements.iter().flat_map(|s| pbe(s)).collect();
-        [parts, sync()].concat()
-    };
-    let serializable = "begin isolation level serializable";
+    let copy = "copy orders (id, v) from stdin";
+    let data = [msg(b'd', b"900\tx\n"), msg(b'c', b"")].concat();
+    let delete = query("delete from orders where id = 900");
+    let simple_copy = [query(copy), data.clone(), delete.clone()].concat();
+    let early_copy = [unit(&[copy]), data, sync(), delete].concat();
+    let flushed = [
+        parse("s1", "select 1"),
+        msg(b'D', b"Ss1\0"),
+        msg(b'H', b""),
+        query(WRITE),
+    ];
+    let once = ["begin", WRITE, "commit"];
+    let twice = ["begin", WRITE, WRITE, "commit"];
+    let serializable = ["begin isolation level serializable", WRITE, "commit"];
     let later = "set transaction isolation level repeatable read";
+    let level_later = queries(&["begin", later, WRITE, "commit"]);
+    let chain = queries(&["begin", WRITE, "commit and chain", WRITE, "commit"]);
+    let closing = queries(&["begin", WRITE, "close all", WRITE, "commit"]);
+    let alone = queries(&["vacuum orders", "discard temp", WRITE]);
+    let retry = queries(&["rollback to s", WRITE, "commit"]);
+    let retried = |first: &[&str]| [queries(first), retry.clone()].concat();
+    let savepoint = retried(&["begin", "savepoint s", WRITE]);
+    let early_savepoint = retried(&["begin; savepoint s", WRITE]);
+    let failed = retried(&["begin", WRITE, "savepoint s", "select 1/0"]);
+    let failed_unit = [unit(&["select 1/0", WRITE]), query(WRITE)].concat();
+    // The two numbers count the ReadyForQuery messages and the reported writes.
     let cases: Vec<(&str, Vec<u8>, usize, usize)> = vec![
         ("query", query(WRITE), 1, 1),
         ("long query", query(&long), 1, 1),
         ("unit", units(&[WRITE]), 1, 1),
         ("pipelined queries", query(WRITE).repeat(50), 50, 50),
         ("pipelined units", units(&[WRITE]).repeat(50), 50, 50),
-        ("block", each(&["begin", WRITE, WRITE, "commit"]), 4, 2),
-        (
-            "block of units",
-            units(&["begin", WRITE, WRITE, "commit"]),
-            4,
-            2,
-        ),
-        ("block in one", in_one(&["begin", WRITE, "commit"]), 1, 1),
-        (
-            "block in one unit",
-            one_unit(&["begin", WRITE, "commit"]),
-            1,
-            1,
-        ),
-        ("isolation", each(&[serializable, WRITE, "commit"]), 3, 1),
-        (
-            "isolation, unit",
-            units(&[serializable, WRITE, "commit"]),
-            3,
-            1,
-        ),
-        (
-            "isolation in one",
-            in_one(&[serializable, WRITE, "commit"]),
-            1,
-            1,
-        ),
-        (
-            "isolation set later",
-            each(&["begin", later, WRITE, "commit"]),
-            4,
-            1,
-        ),
-        (
-            "chain",
-            each(&["begin", WRITE, "commit and chain", WRITE, "commit"]),
-            5,
-            2,
-        ),
-        (
-            "savepoint",
-            each(&[
-                "begin",
-                "savepoint s",
-                WRITE,
-                "rollback to s",
-                WRITE,
-                "commit",
-            ]),
-            6,
-            2,
-        ),
-        (
-            "savepoint in the first message",
-            each(&[
-                "begin; savepoint s",
-                WRITE,
-                "rollback to s",
-                WRITE,
-                "commit",
-            ]),
-            5,
-            2,
-        ),
-        (
-            "error and savepoint",
-            each(&[
-                "begin",
-                WRITE,
-                "savepoint s",
-                "select 1/0",
-                "rollback to s",
-                WRITE,
-                "commit",
-            ]),
-            7,
-            2,
-        ),
-        (
-            "portals closed within",
-            each(&["begin", WRITE, "close all", WRITE, "commit"]),
-            5,
-            2,
-        ),
-        (
-            "prepared and flushed, and then a query",
-            [
-                parse("s1", "select 1"),
-                msg(b'D', b"Ss1\0"),
-                msg(b'H', b""),
-                query(WRITE),
-            ]
-            .concat(),
-            1,
-            1,
-        ),
-        ("copy", copy, 2, 2),
+        ("block", queries(&twice), 4, 2),
+        ("block of units", units(&twice), 4, 2),
+        ("block in one", query(&once.join("; ")), 1, 1),
+        ("block in one unit", unit(&once), 1, 1),
+        ("isolation", queries(&serializable), 3, 1),
+        ("isolation, unit", units(&serializable), 3, 1),
+        ("isolation in one", query(&serializable.join("; ")), 1, 1),
+        ("isolation set later", level_later, 4, 1),
+        ("chain", chain, 5, 2),
+        ("savepoint", savepoint, 6, 2),
+        ("savepoint in the first message", early_savepoint, 5, 2),
+        ("error and savepoint", failed, 7, 2),
+        ("portals closed within", closing, 5, 2),
+        ("a query after a flushed Parse", flushed.concat(), 1, 1),
+        ("copy", simple_copy, 2, 2),
         ("copy with an early sync", early_copy, 2, 2),
         ("in a procedure", query("call write_once()"), 1, 0),
-        (
-            "what runs alone",
-            each(&["vacuum orders", "discard temp", WRITE]),
-            3,
-            1,
-        ),
-        (
-            "error in a unit",
-            [one_unit(&["select 1/0", WRITE]), query(WRITE)].concat(),
-            2,
-            1,
-        ),
+        ("what runs alone", alone, 3, 1),
+        ("error in a unit", failed_unit, 2, 1),
     ];
-    let admin = bed.admin().await;
-    admin
-        .batch_execute(&format!(
-            "create procedure write_once() language plpgsql as $$ begin {WRITE}; end $$;
-             alter table orders owner to app"
-        ))
-        .await
-        .unwrap();
+    let setup = format!(
+        "create procedure write_once() language plpgsql as $$ begin {WRITE}; end $$;
+         alter table orders owner to app"
+    );
+    bed.sql(&setup).await;
     let mut token = 10;
     for way in ways(&bed).await {
         for (name, bytes, ready, writes) in &cases {
             token += 2;
-            let mut raw = holder(&bed, &way, token).await;
+            let mut raw = holder(&bed, way.address, token).await;
             let said = raw.outcome(bytes, *ready).await;
             let context = format!("{}, {name}: {said:?}", way.name);
             let done = said.iter().filter(|word| {
@@ -297,11 +166,11 @@ async fn every_kind_of_transaction_gets_the_tickets() {
 async fn the_clients_own_unnamed_statement_and_portal_survive() {
     let bed = Bed::new().await;
     let [way, _pooled] = ways(&bed).await;
-    let mut raw = holder(&bed, &way, 5).await;
+    let mut raw = holder(&bed, way.address, 5).await;
     raw.outcome(&[parse("", WRITE), sync()].concat(), 1).await;
-    let run = [bind(""), execute(), sync()].concat();
+    let again = [bind(""), execute(), sync()].concat();
     for _ in 0..3 {
-        assert_eq!(raw.outcome(&run, 1).await, ["done UPDATE 1"]);
+        assert_eq!(raw.outcome(&again, 1).await, ["done UPDATE 1"]);
     }
     // A portal suspended after one row resumes after the gateway has injected the tickets again.
     let first = [
@@ -332,10 +201,7 @@ async fn a_failed_ticket_injection_returns_an_error() {
     // The server discards messages after an error, as it does after a cancelled statement.
     let (misspelling, spell) = Misspelling::start(server, "show server_version").await;
     let gateway = bed
-        .gateway_with(|config| {
-            let Upstream::Postgres(postgres) = &mut config.upstream else {
-                panic!("not PostgreSQL")
-            };
+        .gateway_where(|postgres| {
             postgres.mode = FenceMode::Transaction;
             postgres.pooler = Some(PoolerConfig {
                 host: "127.0.0.1".into(),
@@ -354,14 +220,13 @@ async fn a_failed_ticket_injection_returns_an_error() {
     ]
     .concat();
     let long = query(&format!("{WRITE}; select '{}'", "x".repeat(300_000)));
-    let unit = [pbe(WRITE), sync()].concat();
-    for bytes in [query(WRITE), unit, copy, long] {
+    for bytes in [query(WRITE), unit(&[WRITE]), copy, long] {
         spell.store(false, Ordering::Relaxed);
         let said = raw.outcome(&bytes, 1).await;
         assert_eq!(said.len(), 1, "{said:?}");
         assert!(said[0].starts_with("error 42601"), "{said:?}");
         spell.store(true, Ordering::Relaxed);
-        assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
+        assert_eq!(raw.say(&[WRITE]).await, ["done UPDATE 1"]);
     }
 }
 
@@ -374,7 +239,7 @@ async fn forged_or_stale_passes_are_refused() {
     let passes = app.query_one(passes, &[&ticket("orders/1", 5)]).await;
     let passes: String = passes.unwrap().get(0);
     let write = format!("set local fence.ticket = '{passes}'; {WRITE}");
-    bypass.batch_execute(&write).await.unwrap();
+    run(&bypass, &write).await;
     bed.holder(gateway.address, &[("orders/1", 6)]).await;
     let unknown = "{00000000-0000-4000-8000-000000000000} 6:6f72646572732f31";
     for (passes, code) in [
@@ -386,11 +251,7 @@ async fn forged_or_stale_passes_are_refused() {
         ("6:6f72646572732f31", "FN002"),
     ] {
         let sql = format!("set local fence.ticket = '{passes}'; {WRITE}");
-        assert_eq!(
-            refused(bypass.batch_execute(&sql).await).0,
-            code,
-            "{passes}"
-        );
+        assert_eq!(attempt(&bypass, &sql).await, code, "{passes}");
     }
     for sql in ["select * from fence.epoch", "delete from fence.epoch"] {
         assert_eq!(refused(bypass.batch_execute(sql).await).0, "42501");
@@ -402,16 +263,16 @@ async fn one_stale_ticket_of_several_stops_all_writes() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
         let set = [("orders/1", token), ("stock/1", token + 1)];
-        let a = bed.holder(way.gateway.address, &set).await;
-        a.batch_execute("update stock set v = 'a'").await.unwrap();
-        let b = holder(&bed, way, token + 2).await;
+        let a = bed.holder(way.address, &set).await;
+        run(&a, "update stock set v = 'a'").await;
+        let b = holder(&bed, way.address, token + 2).await;
         let (code, message) = refused(a.batch_execute("update stock set v = 'a'").await);
         assert!(
             code == "FN001" && message.contains("orders/1"),
             "{code} {message}"
         );
-        let a = bed.holder(way.gateway.address, &set[1..]).await;
-        a.batch_execute("update stock set v = 'a'").await.unwrap();
+        let a = bed.holder(way.address, &set[1..]).await;
+        run(&a, "update stock set v = 'a'").await;
         drop(b);
     }
 }
@@ -422,13 +283,9 @@ async fn the_server_never_sees_a_sessions_tickets() {
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
         let ticket = ticket("orders/1", token);
         let options = format!("-c fence.ticket={ticket}");
-        let parameters = [
-            ("user", "app"),
-            ("database", bed.database.as_str()),
-            ("options", options.as_str()),
-        ];
-        let mut raw = Raw::connect(way.gateway.address, &parameters).await;
-        assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
+        let further = [("options", options.as_str())];
+        let mut raw = bed.raw_login(way.address, "app", &further).await.unwrap();
+        assert_eq!(raw.say(&[WRITE]).await, ["done UPDATE 1"]);
         let said = raw
             .ask("select coalesce(current_setting('fence.ticket', true), '') = ''")
             .await;
@@ -438,18 +295,18 @@ async fn the_server_never_sees_a_sessions_tickets() {
 
 #[tokio::test]
 async fn after_a_crash_of_the_server_tickets_are_presented_again() {
-    let mut bed = Bed::on(Arc::new(crate::common::start_server())).await;
+    let mut bed = Bed::on(Arc::new(start_server())).await;
     bed.cell = granted(&[("orders/1", 8)], 20);
     let pooler = PrivatePooler::start(bed.server.port(), 3);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
     let mut raw = bed.raw_holder(gateway.address, &[("orders/1", 8)]).await;
-    assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
-    let server = Arc::get_mut(&mut bed.server).unwrap();
+    assert_eq!(raw.say(&[WRITE]).await, ["done UPDATE 1"]);
+    let server = bed.own_server();
     server.crash();
     server.run().unwrap();
     // The client is connected through the pooler, so its session may have survived the server's
     // crash.
-    let said = raw.outcome(&query(WRITE), 1).await;
+    let said = raw.say(&[WRITE]).await;
     assert!(
         said[0].starts_with("FN004") || said[0].starts_with("error") || said[0] == "closed",
         "{said:?}"
@@ -457,7 +314,7 @@ async fn after_a_crash_of_the_server_tickets_are_presented_again() {
     let stale = bed.try_holder(gateway.address, &[("orders/1", 7)]).await;
     assert_eq!(refused(stale).0, "FN001");
     let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
-    app.batch_execute(WRITE).await.unwrap();
+    run(&app, WRITE).await;
 }
 
 #[tokio::test]
@@ -465,9 +322,9 @@ async fn tokens_below_a_stored_floor_are_stale() {
     let bed = Bed::new().await;
     let gateway = bed.transaction_gateway(None).await;
     let old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
-    old.batch_execute(WRITE).await.unwrap();
+    run(&old, WRITE).await;
     let floor = "update fence.floor set floor = 8; delete from fence.hw; delete from fence.epoch";
-    bed.admin().await.batch_execute(floor).await.unwrap();
+    bed.sql(floor).await;
     for (code, message) in [
         refused(old.batch_execute(WRITE).await),
         refused(bed.try_holder(gateway.address, &[("orders/1", 7)]).await),
@@ -478,7 +335,7 @@ async fn tokens_below_a_stored_floor_are_stale() {
         );
     }
     let new = bed.holder(gateway.address, &[("orders/1", 8)]).await;
-    new.batch_execute(WRITE).await.unwrap();
+    run(&new, WRITE).await;
 }
 
 #[tokio::test]
@@ -497,9 +354,9 @@ async fn check_and_install_work_while_a_gateway_serves() {
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
     let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     bed.install().await;
-    app.batch_execute(WRITE).await.unwrap();
+    run(&app, WRITE).await;
     let app = bed.holder(gateway.address, &[("orders/1", 6)]).await;
-    app.batch_execute(WRITE).await.unwrap();
+    run(&app, WRITE).await;
     drop(pooler);
     let [unreachable] = &problems(&config).await[..] else {
         panic!("a pooler that is not there is no problem")
@@ -507,14 +364,14 @@ async fn check_and_install_work_while_a_gateway_serves() {
     assert!(unreachable.what.contains("pooler"), "{unreachable:?}");
     let admin = bed.admin().await;
     let nosy = "create role nosy login in role pg_write_all_data";
-    admin.batch_execute(nosy).await.unwrap();
+    run(&admin, nosy).await;
     let findings = check::check(&config).await.unwrap();
     // The note on backups names the role too, because all roles can read the test's tables.
     let is_bypass = |what: &str| what.contains("nosy") && !what.starts_with("pg_dump");
     let noted = findings.iter().find(|finding| is_bypass(&finding.what));
     let remedy = noted.and_then(|finding| finding.remedy.as_deref());
     assert_eq!(remedy, Some("revoke pg_write_all_data from nosy;"));
-    admin.batch_execute(remedy.unwrap()).await.unwrap();
+    run(&admin, remedy.unwrap()).await;
     let findings = check::check(&config).await.unwrap();
     assert!(
         !findings.iter().any(|finding| is_bypass(&finding.what)),
@@ -522,7 +379,7 @@ async fn check_and_install_work_while_a_gateway_serves() {
     );
     // An earlier version's fence is not mistaken for the current one.
     let older = "comment on schema fence is 'lockd fence, version 1'";
-    admin.batch_execute(older).await.unwrap();
+    run(&admin, older).await;
     config.pooler = None;
     let [older] = &problems(&config).await[..] else {
         panic!("an older fence is no problem")
@@ -534,7 +391,7 @@ async fn check_and_install_work_while_a_gateway_serves() {
 async fn a_half_closed_pipeline_gets_all_responses() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
-        let mut stream = holder(&bed, way, token).await.into_stream();
+        let mut stream = holder(&bed, way.address, token).await.into_stream();
         let last = [query("select pg_sleep(0.2)"), query(WRITE).repeat(20)].concat();
         stream.write_all(&last).await.unwrap();
         stream.shutdown().await.unwrap();

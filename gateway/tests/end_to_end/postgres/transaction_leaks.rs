@@ -5,9 +5,11 @@
 
 use std::net::SocketAddr;
 
-use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::{Raw, query};
-use crate::common::{Bed, Running, until};
+use crate::common::raw::{queries, query};
+use crate::common::{Bed, until};
+use crate::postgres::routes::{Route, holder, ways_with_pool};
+use crate::postgres::schema::run;
+use crate::postgres::without_rules::count;
 
 const ISOLATIONS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
 
@@ -15,38 +17,12 @@ fn write(value: &str) -> String {
     format!("update orders set v = '{value}' where id = 1")
 }
 
-/// Gateways in transaction mode: one direct, and one through a pooler.
-struct Both {
-    gateways: [Running; 2],
-    _pooler: PrivatePooler,
+async fn ways(bed: &Bed) -> [Route; 2] {
+    ways_with_pool(bed, 5).await
 }
 
-impl Both {
-    async fn of(bed: &Bed) -> Both {
-        let pooler = PrivatePooler::start(bed.server.port(), 5);
-        let gateways = [
-            bed.transaction_gateway(None).await,
-            bed.transaction_gateway(Some(&pooler)).await,
-        ];
-        Both {
-            gateways,
-            _pooler: pooler,
-        }
-    }
-
-    fn addresses(&self) -> [SocketAddr; 2] {
-        self.gateways.each_ref().map(|gateway| gateway.address)
-    }
-}
-
-async fn holder(bed: &Bed, gateway: SocketAddr, token: u64) -> Raw {
-    bed.raw_holder(gateway, &[("orders/1", token)]).await
-}
-
-/// Sends each statement in its own message, and returns the errors and command tags.
-async fn say(raw: &mut Raw, statements: &[&str]) -> Vec<String> {
-    let bytes: Vec<u8> = statements.iter().flat_map(|sql| query(sql)).collect();
-    raw.outcome(&bytes, statements.len()).await
+fn addresses(ways: &[Route; 2]) -> [SocketAddr; 2] {
+    ways.each_ref().map(|way| way.address)
 }
 
 fn is_stale(word: &str) -> bool {
@@ -58,16 +34,16 @@ fn is_stale(word: &str) -> bool {
 #[tokio::test]
 async fn a_snapshot_from_before_the_advance_lets_nothing_through() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
+    let ways = ways(&bed).await;
     let mut token = 10;
-    for gateway in both.addresses() {
+    for gateway in addresses(&ways) {
         for isolation in ISOLATIONS {
             token += 2;
             let begin = format!("begin isolation level {isolation}");
             let mut a = holder(&bed, gateway, token).await;
-            say(&mut a, &[&begin, "select * from orders"]).await;
+            a.say(&[&begin, "select * from orders"]).await;
             let mut b = holder(&bed, gateway, token + 1).await;
-            assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
+            assert_eq!(b.say(&[&write("b")]).await, ["done UPDATE 1"]);
             assert_eq!(a.attempt(&write("a")).await, "ended", "{isolation}");
             assert_eq!(bed.value("orders").await, "b", "{isolation}");
         }
@@ -79,40 +55,32 @@ async fn a_snapshot_from_before_the_advance_lets_nothing_through() {
 #[tokio::test]
 async fn a_write_blocked_by_an_advance_is_stale() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
+    let ways = ways(&bed).await;
     // Observe from a second connection: within a transaction, a session keeps seeing other
     // sessions' activity as it was at its first query.
     let (admin, watcher) = (bed.admin().await, bed.admin().await);
     let mut token = 10;
-    for gateway in both.addresses() {
+    for gateway in addresses(&ways) {
         for isolation in ISOLATIONS {
             token += 2;
             let begin = format!("begin isolation level {isolation}");
             let mut a = holder(&bed, gateway, token).await;
-            say(&mut a, &[&begin]).await;
+            a.say(&[&begin]).await;
             // Start a newer token's admission that has made its changes but has not committed yet.
             let advance = format!(
                 "begin; select status from fence.admit(array['orders/1'], array[{}::bigint],
                    null, null, null, 1, 200)",
                 token + 1
             );
-            admin.batch_execute(&advance).await.unwrap();
+            run(&admin, &advance).await;
             a.send(&query(&write("a"))).await;
-            let blocked = "select exists (select from pg_stat_activity
-                where wait_event_type = 'Lock' and usename = 'app'
-                  and datname = current_database())";
-            until(async || {
-                watcher
-                    .query_one(blocked, &[])
-                    .await
-                    .unwrap()
-                    .get::<_, bool>(0)
-            })
-            .await;
-            admin.batch_execute("commit").await.unwrap();
+            let blocked = "pg_stat_activity where wait_event_type = 'Lock' and usename = 'app'
+                and datname = current_database()";
+            until(async || count(&watcher, blocked).await > 0).await;
+            run(&admin, "commit").await;
             let said = a.outcome(b"", 1).await;
             assert!(is_stale(&said[0]), "{isolation}: {said:?}");
-            say(&mut a, &["rollback"]).await;
+            a.say(&["rollback"]).await;
         }
     }
     assert_eq!(bed.value("orders").await, "start");
@@ -123,22 +91,22 @@ async fn a_write_blocked_by_an_advance_is_stale() {
 #[tokio::test]
 async fn a_savepoint_rollback_leaves_no_unlocked_write() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
+    let ways = ways(&bed).await;
     let mut token = 10;
-    for gateway in both.addresses() {
+    for gateway in addresses(&ways) {
         for begin in [
             "begin; savepoint s",
             "begin isolation level repeatable read; savepoint s",
         ] {
             token += 3;
             let mut a = holder(&bed, gateway, token).await;
-            let said = say(&mut a, &[begin, &write("a"), "rollback to s"]).await;
+            let said = a.say(&[begin, &write("a"), "rollback to s"]).await;
             assert!(said.contains(&"done UPDATE 1".to_owned()), "{said:?}");
             // After the rollback to the savepoint the old holder has no lock, so the admission
             // terminates no session.
             let mut b = holder(&bed, gateway, token + 1).await;
-            assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
-            let said = say(&mut a, &[&write("late"), "commit"]).await;
+            assert_eq!(b.say(&[&write("b")]).await, ["done UPDATE 1"]);
+            let said = a.say(&[&write("late"), "commit"]).await;
             assert!(is_stale(&said[0]), "{said:?}");
             assert_eq!(said[1], "done ROLLBACK");
             assert_eq!(bed.value("orders").await, "b");
@@ -151,12 +119,11 @@ async fn a_savepoint_rollback_leaves_no_unlocked_write() {
                 &write("d"),
                 "rollback to s",
             ];
-            say(&mut c, &kept).await;
-            let held = "select count(*) from pg_locks l join pg_database d on d.oid = l.database
+            c.say(&kept).await;
+            let held = "pg_locks l join pg_database d on d.oid = l.database
                 where l.locktype = 'advisory' and l.granted and d.datname = current_database()";
-            let admin = bed.admin().await;
-            assert!(admin.query_one(held, &[]).await.unwrap().get::<_, i64>(0) > 0);
-            assert_eq!(say(&mut c, &["commit"]).await, ["done COMMIT"]);
+            assert!(count(&bed.admin().await, held).await > 0);
+            assert_eq!(c.say(&["commit"]).await, ["done COMMIT"]);
         }
     }
 }
@@ -166,19 +133,19 @@ async fn a_savepoint_rollback_leaves_no_unlocked_write() {
 #[tokio::test]
 async fn a_new_holder_sees_its_predecessors_commits() {
     let bed = Bed::new().await;
-    let (both, admin) = (Both::of(&bed).await, bed.admin().await);
+    let (ways, admin) = (ways(&bed).await, bed.admin().await);
     let mut token = 10;
-    for gateway in both.addresses() {
+    for gateway in addresses(&ways) {
         for isolation in ISOLATIONS {
             token += 2;
             let begin = format!("begin isolation level {isolation}");
             let mut a = holder(&bed, gateway, token).await;
             let value = format!("a{token}");
-            say(&mut a, &[&begin, &write(&value)]).await;
+            a.say(&[&begin, &write(&value)]).await;
             let successor = async {
                 let mut b = holder(&bed, gateway, token + 1).await;
                 let read = "select v from orders where id = 1";
-                b.send(&[&begin, read, &write("b"), "commit"].map(query).concat())
+                b.send(&queries(&[&begin, read, &write("b"), "commit"]))
                     .await;
                 b.until(4).await
             };
@@ -207,20 +174,15 @@ async fn a_new_holder_sees_its_predecessors_commits() {
 #[tokio::test]
 async fn writes_after_an_inner_commit_are_refused() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
-    let admin = bed.admin().await;
-    admin
-        .batch_execute(
-            "create procedure twice() language plpgsql as $$ begin
-               update orders set n = n + 1 where id = 1; commit;
-               update orders set n = n + 100 where id = 1; end $$",
-        )
-        .await
-        .unwrap();
+    let ways = ways(&bed).await;
+    let twice = "create procedure twice() language plpgsql as $$ begin
+        update orders set n = n + 1 where id = 1; commit;
+        update orders set n = n + 100 where id = 1; end $$";
+    bed.sql(twice).await;
     let one = "update orders set n = n + 1 where id = 1";
     let hundred = "update orders set n = n + 100 where id = 1";
     let mut token = 10;
-    for gateway in both.addresses() {
+    for gateway in addresses(&ways) {
         for text in [
             format!("begin; {one}; commit; {hundred}"),
             format!("{one}; commit; {hundred}"),
@@ -230,22 +192,18 @@ async fn writes_after_an_inner_commit_are_refused() {
         ] {
             token += 1;
             let mut a = holder(&bed, gateway, token).await;
-            let said = say(&mut a, &[&text]).await;
+            let said = a.say(&[&text]).await;
             let refusal = said.last().unwrap();
             let is_routine = text.starts_with("do") || text.starts_with("call");
             let expected = if is_routine { "error 2D000" } else { "FN002" };
             assert!(refusal.starts_with(expected), "{text}: {said:?}");
-            say(&mut a, &["rollback"]).await;
+            a.say(&["rollback"]).await;
             // The session keeps its ticket, and can write in its next transaction.
-            assert_eq!(say(&mut a, &[&write("a")]).await, ["done UPDATE 1"]);
+            assert_eq!(a.say(&[&write("a")]).await, ["done UPDATE 1"]);
         }
     }
-    let n: i32 = admin
-        .query_one("select n from orders where id = 1", &[])
-        .await
-        .unwrap()
-        .get(0);
-    assert_eq!(n, 6, "what came before each inner commit, and nothing else");
+    // Only the writes before the inner commits have taken effect.
+    assert_eq!(bed.sql("select n from orders where id = 1").await, ["6"]);
 }
 
 /// Leak 5, first half: a transaction that stays open could keep newer holders out. So one that has
@@ -253,23 +211,21 @@ async fn writes_after_an_inner_commit_are_refused() {
 #[tokio::test]
 async fn an_idle_transaction_does_not_block_admission() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
+    let ways = ways(&bed).await;
     let mut token = 10;
-    for gateway in both.addresses() {
+    for gateway in addresses(&ways) {
         token += 2;
         let mut idle = holder(&bed, gateway, token).await;
-        say(&mut idle, &["begin"]).await;
+        idle.say(&["begin"]).await;
         let mut open = holder(&bed, gateway, token).await;
-        say(&mut open, &["begin", &write("open")]).await;
+        open.say(&["begin", &write("open")]).await;
         // Neither open transaction delays another session of the same holder.
         let mut same = holder(&bed, gateway, token).await;
-        assert_eq!(
-            say(&mut same, &["update orders set v = 'same' where id = 2"]).await,
-            ["done UPDATE 1"]
-        );
+        let other_row = "update orders set v = 'same' where id = 2";
+        assert_eq!(same.say(&[other_row]).await, ["done UPDATE 1"]);
         let mut b = holder(&bed, gateway, token + 1).await;
-        assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
-        assert!(say(&mut idle, &[&write("late")]).await[0].starts_with("FN001"));
+        assert_eq!(b.say(&[&write("b")]).await, ["done UPDATE 1"]);
+        assert!(idle.say(&[&write("late")]).await[0].starts_with("FN001"));
         open.try_send(&query("commit")).await;
         let said = open.until(1).await;
         assert_eq!(said.last().unwrap(), "closed", "{said:?}");
@@ -282,18 +238,18 @@ async fn an_idle_transaction_does_not_block_admission() {
 #[tokio::test]
 async fn row_locks_do_not_block_a_newer_holder() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
+    let ways = ways(&bed).await;
     let rows = bed.gateway().await;
-    let [direct, pooled] = both.addresses();
+    let [direct, pooled] = addresses(&ways);
     let mut token = 10;
     for gateway in [direct, pooled, rows.address] {
         token += 2;
 
         let mut locked = holder(&bed, gateway, token).await;
         let lock = "select * from orders where id = 1 for update";
-        assert_eq!(say(&mut locked, &["begin", lock]).await[0], "done BEGIN");
+        assert_eq!(locked.say(&["begin", lock]).await[0], "done BEGIN");
         let mut b = holder(&bed, gateway, token + 1).await;
-        assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
+        assert_eq!(b.say(&[&write("b")]).await, ["done UPDATE 1"]);
         let said = locked.until(1).await;
         assert!(said[0].starts_with("error 57P01"), "{said:?}");
         assert_eq!(said.last().unwrap(), "closed", "{said:?}");
@@ -305,24 +261,26 @@ async fn row_locks_do_not_block_a_newer_holder() {
 #[tokio::test]
 async fn a_failed_transaction_blocks_no_newer_holder() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
+    let ways = ways(&bed).await;
     let lock = "select * from orders where id = 1 for update";
     let mut token = 10;
-    for gateway in both.addresses() {
+    for gateway in addresses(&ways) {
         token += 2;
         let mut over = holder(&bed, gateway, token).await;
-        say(&mut over, &["begin", lock, "select 1 / 0"]).await;
+        over.say(&["begin", lock, "select 1 / 0"]).await;
         let mut locked = holder(&bed, gateway, token).await;
-        let said = say(&mut locked, &["begin", lock, "savepoint s", "select 1 / 0"]).await;
+        let said = locked
+            .say(&["begin", lock, "savepoint s", "select 1 / 0"])
+            .await;
         assert!(said.last().unwrap().starts_with("error 22012"), "{said:?}");
         let mut b = holder(&bed, gateway, token + 1).await;
-        assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
+        assert_eq!(b.say(&[&write("b")]).await, ["done UPDATE 1"]);
         let said = locked.until(1).await;
         assert!(said[0].starts_with("error 57P01"), "{said:?}");
         assert_eq!(said.last().unwrap(), "closed", "{said:?}");
         // A failed transaction without a savepoint has released its row locks, so its session is
         // not terminated.
-        assert_eq!(say(&mut over, &["rollback"]).await, ["done ROLLBACK"]);
+        assert_eq!(over.say(&["rollback"]).await, ["done ROLLBACK"]);
     }
 }
 
@@ -331,12 +289,14 @@ async fn a_failed_transaction_blocks_no_newer_holder() {
 #[tokio::test]
 async fn a_prepared_transaction_is_refused() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
-    for gateway in both.addresses() {
+    let ways = ways(&bed).await;
+    for gateway in addresses(&ways) {
         let mut a = holder(&bed, gateway, 5).await;
-        let said = say(&mut a, &["begin", &write("a"), "prepare transaction 'p'"]).await;
+        let said = a
+            .say(&["begin", &write("a"), "prepare transaction 'p'"])
+            .await;
         assert!(said.last().unwrap().starts_with("error 0A000"), "{said:?}");
-        say(&mut a, &["rollback"]).await;
+        a.say(&["rollback"]).await;
         // The gateway inspects only the start of a message that has no tickets.
         let long = format!(
             "begin; {}; select '{}'; prepare transaction 'p'",
@@ -352,23 +312,21 @@ async fn a_prepared_transaction_is_refused() {
 #[tokio::test]
 async fn gateways_of_both_modes_are_one_fence() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
+    let ways = ways(&bed).await;
     let rows = bed.gateway().await;
     let mut token = 10;
-    for by_pass in both.addresses() {
+    for by_pass in addresses(&ways) {
         for (old, new) in [(by_pass, rows.address), (rows.address, by_pass)] {
             token += 3;
-            let (mut idle, mut open) = (
-                holder(&bed, old, token).await,
-                holder(&bed, old, token).await,
-            );
-            say(&mut open, &["begin", &write("open")]).await;
+            let mut idle = holder(&bed, old, token).await;
+            let mut open = holder(&bed, old, token).await;
+            open.say(&["begin", &write("open")]).await;
             // The same token may be admitted through gateways of both modes at once.
             let mut same = holder(&bed, new, token).await;
             let other_row = "update orders set v = 'same' where id = 2";
-            assert_eq!(say(&mut same, &[other_row]).await, ["done UPDATE 1"]);
+            assert_eq!(same.say(&[other_row]).await, ["done UPDATE 1"]);
             let mut b = holder(&bed, new, token + 1).await;
-            assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
+            assert_eq!(b.say(&[&write("b")]).await, ["done UPDATE 1"]);
             for (stale, gateway) in [(&mut idle, old), (&mut same, new)] {
                 let expected = if gateway == by_pass { "FN001" } else { "ended" };
                 assert_eq!(stale.attempt(&write("late")).await, expected);

@@ -4,6 +4,7 @@ use gateway::config::UpstreamTls;
 
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::{Bed, refused};
+use crate::postgres::schema::{code, run};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
@@ -14,9 +15,9 @@ async fn gateway_connects_to_the_pooler_over_tls() {
     pooler.tls = UpstreamTls::Require;
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
     let old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
-    old.batch_execute(WRITE).await.unwrap();
+    run(&old, WRITE).await;
     bed.holder(gateway.address, &[("orders/1", 6)]).await;
-    assert_eq!(refused(old.batch_execute(WRITE).await).0, "FN001");
+    assert_eq!(code(&old, WRITE).await, "FN001");
 }
 
 #[tokio::test]

@@ -3,28 +3,16 @@
 //! Tested directly and behind PgBouncer.
 
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
+use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, queries, query, sync, unit};
 use crate::common::{Bed, present};
-use crate::postgres::transaction_fence::{holder, ways};
+use crate::postgres::routes::{holder, ways};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
-fn unit(sql: &str) -> Vec<u8> {
-    [pbe(sql), sync()].concat()
-}
-
 /// Builds one unit that prepares a statement and one that runs it, as tokio-postgres and sqlx do.
 fn prepared(sql: &str) -> Vec<u8> {
-    let described = msg(b'D', b"S\0");
-    [
-        parse("", sql),
-        described,
-        sync(),
-        bind(""),
-        execute(),
-        sync(),
-    ]
-    .concat()
+    let described = [parse("", sql), msg(b'D', b"S\0"), sync()].concat();
+    [described, bind(""), execute(), sync()].concat()
 }
 
 #[tokio::test]
@@ -35,49 +23,24 @@ async fn acknowledged_writes_are_committed() {
     for way in ways(&bed).await {
         for table in ["orders", "free"] {
             token += 1;
-            let mut raw = holder(&bed, &way, token).await;
+            let mut raw = holder(&bed, way.address, token).await;
             let insert = format!("insert into {table} (id, v) values (50, 'x')");
             let update = format!("update {table} set v = 'y' where id = 50");
             let create = format!("create table made_{table} (a int)");
             let copy = format!("copy {table} (id, v) from stdin");
             let data = [msg(b'd', b"51\tx\n"), msg(b'c', b"")].concat();
             let gone = format!("delete from {table} where id = 51");
+            let has = |row: &str| format!("select from {table} where {row}");
+            let is_created = format!("select from made_{table} having true");
+            let is_deleted = format!("select where not exists ({})", has("id = 51"));
             for (sent, ready, is_kept) in [
-                (
-                    query(&insert),
-                    1,
-                    format!("select from {table} where id = 50"),
-                ),
-                (
-                    unit(&update),
-                    1,
-                    format!("select from {table} where v = 'y'"),
-                ),
-                (
-                    query(&create),
-                    1,
-                    format!("select from made_{table} having true"),
-                ),
-                (
-                    [query(&copy), data.clone()].concat(),
-                    1,
-                    format!("select from {table} where id = 51"),
-                ),
-                (
-                    query(&gone),
-                    1,
-                    format!("select where not exists (select from {table} where id = 51)"),
-                ),
-                (
-                    [pbe(&copy), data, sync()].concat(),
-                    1,
-                    format!("select from {table} where id = 51"),
-                ),
-                (
-                    prepared(&gone),
-                    2,
-                    format!("select where not exists (select from {table} where id = 51)"),
-                ),
+                (query(&insert), 1, has("id = 50")),
+                (unit(&[&update]), 1, has("v = 'y'")),
+                (query(&create), 1, is_created),
+                ([query(&copy), data.clone()].concat(), 1, has("id = 51")),
+                (query(&gone), 1, is_deleted.clone()),
+                ([pbe(&copy), data, sync()].concat(), 1, has("id = 51")),
+                (prepared(&gone), 2, is_deleted),
             ] {
                 raw.send(&sent).await;
                 let said = raw.until(ready).await;
@@ -89,10 +52,10 @@ async fn acknowledged_writes_are_committed() {
             }
         }
         token += 1;
-        let mut raw = holder(&bed, &way, token).await;
+        let mut raw = holder(&bed, way.address, token).await;
         for table in ["orders", "free"] {
             let gone = format!("delete from {table} where id > 49; drop table made_{table}");
-            assert_eq!(raw.outcome(&query(&gone), 1).await.len(), 2);
+            assert_eq!(raw.say(&[&gone]).await.len(), 2);
         }
     }
 }
@@ -104,11 +67,11 @@ async fn non_transactional_statements_run_only_if_they_cannot_escape_the_pin() {
         create index i on mine (id);
         create procedure in_steps() language plpgsql as $$ begin
           insert into mine values (1); commit; insert into mine values (2); end $$";
-    bed.admin().await.batch_execute(setup).await.unwrap();
+    bed.sql(setup).await;
     let mut token = 10;
     for way in ways(&bed).await {
         token += 1;
-        let mut raw = holder(&bed, &way, token).await;
+        let mut raw = holder(&bed, way.address, token).await;
         for (sql, expected) in [
             ("vacuum mine", "done"),
             ("/* nightly */ vacuum mine", "done"),
@@ -122,13 +85,13 @@ async fn non_transactional_statements_run_only_if_they_cannot_escape_the_pin() {
                 "error 2D000",
             ),
         ] {
-            for (sent, ready) in [(query(sql), 1), (unit(sql), 1), (prepared(sql), 2)] {
+            for (sent, ready) in [(query(sql), 1), (unit(&[sql]), 1), (prepared(sql), 2)] {
                 let said = raw.outcome(&sent, ready).await;
                 let is_expected = said.len() == 1 && said[0].starts_with(expected);
                 assert!(is_expected, "{}, {sql}: {said:?}", way.name);
             }
         }
-        assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
+        assert_eq!(raw.say(&[WRITE]).await, ["done UPDATE 1"]);
     }
 }
 
@@ -141,23 +104,21 @@ async fn the_requested_isolation_level_is_kept() {
     let mut token = 10;
     for way in ways(&bed).await {
         token += 1;
-        let mut raw = holder(&bed, &way, token).await;
+        let mut raw = holder(&bed, way.address, token).await;
         for (sent, ready) in [
             (query(begin), 1),
-            (unit(begin), 1),
+            (unit(&[begin]), 1),
             (prepared(begin), 2),
-            ([query("begin"), query(set)].concat(), 2),
+            (queries(&["begin", set]), 2),
             // `BEGIN` and the next statement share one Sync, as the JDBC driver sends them.
-            ([pbe("begin"), pbe(set), sync()].concat(), 1),
+            (unit(&["begin", set]), 1),
             (query(&format!("begin; {set}")), 1),
         ] {
             raw.outcome(&sent, ready).await;
             let said = raw.ask(asked).await;
             let is_asked = said.iter().any(|word| word.ends_with("serializable"));
             assert!(is_asked, "{}: {said:?}", way.name);
-            let said = raw
-                .outcome(&[query(WRITE), query("commit")].concat(), 2)
-                .await;
+            let said = raw.say(&[WRITE, "commit"]).await;
             assert_eq!(said, ["done UPDATE 1", "done COMMIT"], "{}", way.name);
         }
     }
@@ -173,16 +134,13 @@ async fn no_ticket_stays_on_a_pooled_connection() {
     let misplaced = "set local fence.ticket = 'lk1.x'";
     for (sent, ready) in [
         (query(WRITE), 1),
-        (unit(WRITE), 1),
+        (unit(&[WRITE]), 1),
         (prepared(WRITE), 2),
         (query("select 1/0"), 1),
-        (unit("select 1/0"), 1),
-        (unit("no statement"), 1),
-        (unit(misplaced), 1),
-        (
-            [query("begin"), query(WRITE), query("rollback")].concat(),
-            3,
-        ),
+        (unit(&["select 1/0"]), 1),
+        (unit(&["no statement"]), 1),
+        (unit(&[misplaced]), 1),
+        (queries(&["begin", WRITE, "rollback"]), 3),
     ] {
         holder.outcome(&sent, ready).await;
         // A current PgBouncer caches statements under its own names. These must contain neither
@@ -195,7 +153,7 @@ async fn no_ticket_stays_on_a_pooled_connection() {
                current_setting('fence.ticket', true) <> ''";
         let said = other.ask(left).await;
         assert!(!said.iter().any(|word| word.starts_with("row")), "{said:?}");
-        let said = other.outcome(&query(WRITE), 1).await;
+        let said = other.say(&[WRITE]).await;
         assert!(said[0].starts_with("FN002"), "{said:?}");
     }
 }
@@ -213,12 +171,13 @@ async fn tickets_work_after_a_prepare_without_sync() {
     let bed = Bed::new().await;
     let rows = bed.gateway().await;
     let [direct, pooled] = ways(&bed).await;
-    let gateways = [&rows, &direct.gateway, &pooled.gateway];
-    for (token, gateway) in (1..).map(|number| 10 * number).zip(gateways) {
-        let mut raw = bed
-            .raw_holder(gateway.address, &[("orders/1", token)])
-            .await;
-        for (name, sent) in [("s2", query(WRITE)), ("s3", unit(WRITE))] {
+    for (token, address) in [
+        (10, rows.address),
+        (20, direct.address),
+        (30, pooled.address),
+    ] {
+        let mut raw = holder(&bed, address, token).await;
+        for (name, sent) in [("s2", query(WRITE)), ("s3", unit(&[WRITE]))] {
             prepare(&mut raw, name).await;
             assert_eq!(raw.outcome(&sent, 1).await, ["done UPDATE 1"], "{token}");
             assert_eq!(raw.outcome(&sent, 1).await, ["done UPDATE 1"], "{token}");
@@ -230,7 +189,7 @@ async fn tickets_work_after_a_prepare_without_sync() {
         assert_eq!(raw.outcome(&presented, 1).await, written);
         // Close both statements ahead of the next one, as the JDBC driver does.
         let closes = [msg(b'C', b"Ss2\0"), msg(b'C', b"Ss3\0")].concat();
-        let presented = [closes, pbe(&further), unit(restock)].concat();
+        let presented = [closes, pbe(&further), unit(&[restock])].concat();
         assert_eq!(raw.outcome(&presented, 1).await, written);
     }
 }

@@ -1,54 +1,20 @@
 //! Tickets for one transaction, in PostgreSQL: in row mode, in transaction mode, and with PgBouncer
 //! on either side of the gateway.
 
-use std::net::SocketAddr;
-
-use gateway::config::{Unguarded, Upstream};
+use gateway::config::Unguarded;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
-use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::{Raw, execute, msg, parse, pbe, query, sync};
-use crate::common::{Bed, Running, ticket};
-use crate::postgres::transaction_fence::{holder, ways};
+use crate::common::raw::{Raw, bind_values, execute, parse, pbe, queries, query, sync, unit};
+use crate::common::{Bed, ticket};
+use crate::postgres::routes::{Route, holder, routes, ways};
+use crate::postgres::schema::run;
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 pub(super) const PRESENT: &str = "select set_config('fence.ticket', $1, true)";
 
-/// The routes from a client to the server.
-pub(super) struct Routes {
-    pub(super) addresses: Vec<(&'static str, SocketAddr)>,
-    _running: (
-        Running,
-        [crate::postgres::transaction_fence::Way; 2],
-        PrivatePooler,
-    ),
-}
-
-pub(super) async fn routes(bed: &Bed) -> Routes {
-    let (rows, ways) = (bed.gateway().await, ways(bed).await);
-    let front = PrivatePooler::start(rows.address.port(), 2);
-    let pooler = SocketAddr::from(([127, 0, 0, 1], front.config().port));
-    let mut addresses = vec![("row mode", rows.address), ("pooler in front", pooler)];
-    addresses.extend(ways.iter().map(|way| (way.name, way.gateway.address)));
-    Routes {
-        addresses,
-        _running: (rows, ways, front),
-    }
-}
-
 pub(super) fn local(lock: &str, token: u64) -> String {
     crate::common::present(&[(lock, token)])
-}
-
-pub(super) fn bind_values(name: &str, values: &[&str]) -> Vec<u8> {
-    let mut body = format!("\0{name}\0\0\0").into_bytes();
-    body.extend(u16::try_from(values.len()).unwrap().to_be_bytes());
-    for value in values {
-        body.extend(u32::try_from(value.len()).unwrap().to_be_bytes());
-        body.extend(value.as_bytes());
-    }
-    msg(b'B', &[&body, &b"\0\0"[..]].concat())
 }
 
 /// Returns the messages of each way to present a ticket, without a Sync after extended ones.
@@ -87,32 +53,18 @@ pub(super) async fn present(raw: &mut Raw, form: &[u8]) -> String {
     said[0].clone()
 }
 
-/// Runs each statement as a Query, and returns its SQLSTATE, or `ok`.
-pub(super) async fn run(raw: &mut Raw, statements: &[&str]) -> String {
-    let mut outcomes = Vec::new();
-    for statement in statements {
-        let said = raw.outcome(&query(statement), 1).await;
-        let last = said.last().unwrap().trim_start_matches("error ").to_owned();
-        outcomes.push(match last.starts_with("done") {
-            true => "ok".to_owned(),
-            false => last.chars().take(5).collect(),
-        });
-    }
-    outcomes.join(" ")
-}
-
 #[tokio::test]
 async fn tickets_end_with_their_transaction() {
     let bed = Bed::new().await;
     let routes = routes(&bed).await;
-    for (name, address) in &routes.addresses {
+    for Route { name, address, .. } in &routes {
         let mut raw = bed.raw(address).await;
         for form in forms(5) {
             for end in ["commit", "rollback"] {
-                assert_eq!(run(&mut raw, &["begin", "select 1"]).await, "ok ok");
+                assert_eq!(raw.run(&["begin", "select 1"]).await, "ok ok");
                 let said = present(&mut raw, &form).await;
                 assert!(said.starts_with("done SE"), "{name}: {said}");
-                let said = run(&mut raw, &[WRITE, end, WRITE]).await;
+                let said = raw.run(&[WRITE, end, WRITE]).await;
                 assert_eq!(said, "ok ok FN002", "{name}");
             }
         }
@@ -123,19 +75,19 @@ async fn tickets_end_with_their_transaction() {
 async fn a_stale_ticket_fails_its_transaction() {
     let bed = Bed::new().await;
     let routes = routes(&bed).await;
-    for ((name, address), token) in routes.addresses.iter().zip([10, 20, 30, 40]) {
+    for (Route { name, address, .. }, token) in routes.iter().zip([10, 20, 30, 40]) {
         let (mut old, mut new) = (bed.raw(address).await, bed.raw(address).await);
-        let said = run(&mut old, &["begin", &local("orders/1", token)]).await;
+        let said = old.run(&["begin", &local("orders/1", token)]).await;
         assert_eq!(said, "ok ok");
         // The newer token stays admitted although the transaction that presented it rolls back.
         let admitted = ["begin", &local("orders/1", token + 1), "rollback"];
-        assert_eq!(run(&mut new, &admitted).await, "ok ok ok");
-        assert_eq!(run(&mut old, &[WRITE, "rollback"]).await, "FN001 ok");
+        assert_eq!(new.run(&admitted).await, "ok ok ok");
+        assert_eq!(old.run(&[WRITE, "rollback"]).await, "FN001 ok");
         for form in forms(token) {
-            run(&mut old, &["begin"]).await;
+            old.run(&["begin"]).await;
             let said = present(&mut old, &form).await;
             assert!(said.starts_with("FN001"), "{name}: {said}");
-            let said = run(&mut old, &[WRITE, "rollback"]).await;
+            let said = old.run(&[WRITE, "rollback"]).await;
             assert_eq!(said, "25P02 ok", "{name}");
         }
     }
@@ -147,21 +99,21 @@ async fn a_ticket_must_precede_a_lasting_snapshot() {
     let bed = Bed::new().await;
     let routes = routes(&bed).await;
     let mut token = 10;
-    for (name, address) in &routes.addresses {
+    for Route { name, address, .. } in &routes {
         let mut raw = bed.raw(address).await;
         for level in ["repeatable read", "serializable"] {
             let begin = format!("begin isolation level {level}");
             for number in 0..forms(1).len() {
                 token += 1;
                 let form = &forms(token)[number];
-                run(&mut raw, &[&begin, "set local work_mem = '5MB'"]).await;
+                raw.run(&[&begin, "set local work_mem = '5MB'"]).await;
                 assert!(present(&mut raw, form).await.starts_with("done"), "{name}");
-                assert_eq!(run(&mut raw, &[WRITE, "commit"]).await, "ok ok", "{name}");
-                run(&mut raw, &[&begin, "select 1"]).await;
+                assert_eq!(raw.run(&[WRITE, "commit"]).await, "ok ok", "{name}");
+                raw.run(&[&begin, "select 1"]).await;
                 let said = present(&mut raw, form).await;
                 let is_explained = said.starts_with("FN005") && said.contains("snapshot");
                 assert!(is_explained, "{name}: {said}");
-                assert_eq!(run(&mut raw, &["rollback"]).await, "ok");
+                assert_eq!(raw.run(&["rollback"]).await, "ok");
             }
         }
     }
@@ -172,12 +124,12 @@ async fn the_trigger_reports_a_snapshot_the_gateway_missed() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let mut raw = bed.raw(gateway.address).await;
-    run(&mut raw, &["begin isolation level repeatable read"]).await;
+    raw.run(&["begin isolation level repeatable read"]).await;
     // A Parse message takes the transaction's snapshot, but produces no command tag that the
     // gateway could notice.
     raw.outcome(&[parse("s", "select 1"), sync()].concat(), 1)
         .await;
-    let said = run(&mut raw, &[&local("orders/1", 5), WRITE]).await;
+    let said = raw.run(&[&local("orders/1", 5), WRITE]).await;
     assert_eq!(said, "ok FN005");
 }
 
@@ -205,7 +157,7 @@ async fn a_driver_may_describe_the_statement_first() {
     let mut prepared = None;
     for token in 5..8 {
         let begin = "begin isolation level repeatable read";
-        app.batch_execute(begin).await.unwrap();
+        run(&app, begin).await;
         if prepared.is_none() {
             prepared = Some(app.prepare(PRESENT).await.unwrap());
         }
@@ -239,11 +191,13 @@ async fn savepoints_end_only_later_tickets() {
     let routes = routes(&bed).await;
     let (orders, stock) = (local("orders/1", 5), local("stock/1", 6));
     let restock = "update stock set v = 'x'";
-    for (name, address) in &routes.addresses {
+    for Route { name, address, .. } in &routes {
         let mut raw = bed.raw(address).await;
-        run(&mut raw, &["begin", &orders, "savepoint s", &stock]).await;
+        raw.run(&["begin", &orders, "savepoint s", &stock]).await;
         let retry = format!("rollback to s; {WRITE}");
-        let said = run(&mut raw, &[restock, WRITE, &retry, restock, "rollback"]).await;
+        let said = raw
+            .run(&[restock, WRITE, &retry, restock, "rollback"])
+            .await;
         assert_eq!(said, "ok FN002 ok FN002 ok", "{name}");
     }
 }
@@ -260,13 +214,13 @@ async fn pipelines_and_scripts_present_tickets() {
             "{name}: {said:?}"
         );
     };
-    for ((name, address), token) in routes.addresses.iter().zip([10, 20, 30, 40]) {
+    for (Route { name, address, .. }, token) in routes.iter().zip([10, 20, 30, 40]) {
         let mut raw = bed.raw(address).await;
         let script = |token| format!("begin; {}; {WRITE}; commit", local("orders/1", token));
         // The gateway inspects only the start of a long message.
         let padding = format!("/* {} */", "x".repeat(100_000));
         let text = format!("{}; {}; {padding} {WRITE}", script(token), script(token));
-        expected(raw.outcome(&query(&text), 1).await, name);
+        expected(raw.say(&[&text]).await, name);
         let form = |token| forms(token).swap_remove(4);
         let pipeline = |token| [pbe("begin"), form(token), pbe(WRITE), pbe("commit")].concat();
         let sent = [pipeline(token + 1), pipeline(token + 2), pbe(WRITE), sync()];
@@ -282,28 +236,19 @@ async fn pipelines_and_scripts_present_tickets() {
 #[tokio::test]
 async fn transaction_tickets_add_to_startup_tickets() {
     let bed = Bed::new().await;
-    let [direct, _] = ways(&bed).await;
+    let (rows, [direct, _]) = (bed.gateway().await, ways(&bed).await);
     let restock = "update stock set v = 'x'";
-    for (gateway, token) in [(&bed.gateway().await, 10), (&direct.gateway, 20)] {
-        let mut raw = bed
-            .raw_holder(gateway.address, &[("orders/1", token)])
-            .await;
+    for (address, token) in [(rows.address, 10), (direct.address, 20)] {
+        let mut raw = holder(&bed, address, token).await;
         let further = local("stock/1", token);
-        let said = run(
-            &mut raw,
-            &["begin", &further, WRITE, restock, "commit", restock],
-        )
-        .await;
-        assert_eq!(said, "ok ok ok ok ok FN002");
+        let script = ["begin", &further, WRITE, restock, "commit", restock];
+        assert_eq!(raw.run(&script).await, "ok ok ok ok ok FN002");
         let none = ["begin", "set local fence.ticket = ''", WRITE, "commit"];
-        assert_eq!(run(&mut raw, &none).await, "ok ok ok ok");
+        assert_eq!(raw.run(&none).await, "ok ok ok ok");
         // The successor of the further ticket stops that transaction, and not the connection.
-        run(&mut raw, &["begin", &further]).await;
-        bed.holder(gateway.address, &[("stock/1", token + 1)]).await;
-        assert_eq!(
-            run(&mut raw, &[WRITE, "rollback", WRITE]).await,
-            "FN001 ok ok"
-        );
+        raw.run(&["begin", &further]).await;
+        bed.holder(address, &[("stock/1", token + 1)]).await;
+        assert_eq!(raw.run(&[WRITE, "rollback", WRITE]).await, "FN001 ok ok");
     }
 }
 
@@ -313,14 +258,12 @@ async fn a_paused_holder_of_rows_is_ended() {
     let gateway = bed.gateway().await;
     let lock_row = "select from orders where id = 1 for update";
     for (holds, token) in [(WRITE, 10), (lock_row, 20)] {
-        let (mut old, mut new) = (
-            bed.raw(gateway.address).await,
-            bed.raw(gateway.address).await,
-        );
-        let said = run(&mut old, &["begin", &local("orders/1", token), holds]).await;
+        let mut old = bed.raw(gateway.address).await;
+        let mut new = bed.raw(gateway.address).await;
+        let said = old.run(&["begin", &local("orders/1", token), holds]).await;
         assert_eq!(said, "ok ok ok");
         let newer = ["begin", &local("orders/1", token + 1), WRITE, "commit"];
-        assert_eq!(run(&mut new, &newer).await, "ok ok ok ok");
+        assert_eq!(new.run(&newer).await, "ok ok ok ok");
         assert!(old.until(1).await[0].starts_with("error 57P01"));
     }
 }
@@ -328,20 +271,14 @@ async fn a_paused_holder_of_rows_is_ended() {
 #[tokio::test]
 async fn a_read_only_session_writes_under_its_ticket() {
     let bed = Bed::new().await;
-    let gateway = bed
-        .gateway_with(|config| {
-            let Upstream::Postgres(postgres) = &mut config.upstream else {
-                panic!("not PostgreSQL")
-            };
-            postgres.unguarded = Unguarded::ReadOnly;
-        })
-        .await;
+    let gateway = bed.gateway_where(|it| it.unguarded = Unguarded::ReadOnly);
+    let gateway = gateway.await;
     let mut raw = bed.raw(gateway.address).await;
     let free = "update free set v = 'x'";
     for form in forms(5) {
-        run(&mut raw, &["begin"]).await;
+        raw.run(&["begin"]).await;
         assert!(present(&mut raw, &form).await.starts_with("done"));
-        let said = run(&mut raw, &[WRITE, free, "commit", free]).await;
+        let said = raw.run(&[WRITE, free, "commit", free]).await;
         assert_eq!(said, "ok ok ok 25006");
     }
 }
@@ -373,23 +310,14 @@ async fn deallocated_statements_free_their_room() {
 #[tokio::test]
 async fn a_statement_that_never_ran_can_be_deallocated() {
     let bed = Bed::new().await;
-    let (gateway, server) = (
-        bed.gateway().await,
-        format!("127.0.0.1:{}", bed.server.port()),
-    );
+    let (gateway, server) = (bed.gateway().await, bed.server.address());
     let (mut through, mut direct) = (bed.raw(gateway.address).await, bed.raw(server).await);
     let prepare = [parse("a1", "select set_config($1, $2, true)"), sync()].concat();
     for (dropped, ready) in [
         (query("deallocate a1"), 1),
         (query("DEALLOCATE PREPARE A1; deallocate a1"), 1),
-        (
-            [pbe("select 1"), pbe("deallocate \"a1\""), sync()].concat(),
-            1,
-        ),
-        (
-            [query("select 1 / 0"), query("rollback; deallocate a1")].concat(),
-            2,
-        ),
+        (unit(&["select 1", "deallocate \"a1\""]), 1),
+        (queries(&["select 1 / 0", "rollback; deallocate a1"]), 2),
     ] {
         let sent = [query("begin"), prepare.clone(), dropped, query("commit")].concat();
         through.send(&sent).await;
@@ -421,13 +349,13 @@ async fn a_missing_ticket_is_told_from_a_wrong_one_and_a_forgotten_one() {
                 "no longer admitted: \"other/1\"",
             ),
         ] {
-            run(&mut raw, &["rollback", "begin", present]).await;
-            admin.batch_execute(change).await.unwrap();
+            raw.run(&["rollback", "begin", present]).await;
+            run(&admin, change).await;
             let said = raw.ask(write).await.remove(0);
             let end = format!("{end} (FN002)");
             assert!(said.starts_with("FN002") && said.ends_with(&end), "{said}");
             let reopen = "update fence.epoch set closing = false";
-            admin.batch_execute(reopen).await.unwrap();
+            run(&admin, reopen).await;
         }
     }
 }
@@ -436,21 +364,16 @@ async fn a_missing_ticket_is_told_from_a_wrong_one_and_a_forgotten_one() {
 async fn startup_tickets_cover_each_pipelined_transaction() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
-        let mut raw = holder(&bed, way, token).await;
+        let mut raw = holder(&bed, way.address, token).await;
         let texts = ["begin", WRITE, "commit", "begin", WRITE, "rollback", WRITE];
-        let sent = [texts.map(pbe).concat(), sync()].concat();
-        let said = raw.outcome(&sent, 1).await;
+        let said = raw.outcome(&unit(&texts), 1).await;
         let writes = said.iter().filter(|word| *word == "done UPDATE 1");
         assert_eq!(writes.count(), 3, "{}: {said:?}", way.name);
         let retry = format!("rollback to s; {WRITE}");
         let script = ["begin", "savepoint s", "rollback to s", WRITE, &retry];
-        assert_eq!(run(&mut raw, &script).await, "ok ok ok ok ok");
-        let said = run(
-            &mut raw,
-            &["select 1/0", &retry, "rollback and chain", WRITE],
-        )
-        .await;
-        assert_eq!(said, "22012 ok ok ok", "{}", way.name);
-        assert_eq!(run(&mut raw, &["commit"]).await, "ok");
+        assert_eq!(raw.run(&script).await, "ok ok ok ok ok");
+        let script = ["select 1/0", &retry, "rollback and chain", WRITE];
+        assert_eq!(raw.run(&script).await, "22012 ok ok ok", "{}", way.name);
+        assert_eq!(raw.run(&["commit"]).await, "ok");
     }
 }

@@ -60,8 +60,9 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::common::raw::{Raw, bind, msg, parse, pbe, query, sync};
 use crate::common::suite::{Drivers, failures_of, outputs, same_failures};
 use crate::common::{
-    Bed, GatewayProcess, connect, start_gateway, start_server, write_client_config,
+    Bed, GatewayConfig, GatewayProcess, connect, start_gateway, start_server, write_client_config,
 };
+use crate::postgres::routes::section;
 
 /// Tests of PostgreSQL's regression suite whose output differs through the gateway, and why.
 const REGRESSION_DIFFERENCES: &[(&str, &str)] = &[
@@ -400,19 +401,15 @@ impl Side {
         admin.batch_execute(table).await.unwrap();
         let dir = tempfile::tempdir().unwrap();
         write_client_config(&dir.path().join("client.toml"));
-        let text = format!(
-            "listen = \"127.0.0.1:0\"\n[postgres]\nallow_superusers = true\nurl = \"{}\"\n\
-             [[guard]]\ntable = \"guarded.orders\"\nlock = \"orders/%\"\n\
-             [cell]\nclient_config = \"client.toml\"\n",
-            server.url("fence_gateway", database)
-        );
-        let file = dir.path().join("gateway.toml");
-        fs::write(&file, &text).unwrap();
-        let Upstream::Postgres(config) = Config::parse(&file, &text).unwrap().upstream else {
-            panic!("not PostgreSQL")
-        };
+        let settings = GatewayConfig::new(&server.url("fence_gateway", database))
+            .with_server("allow_superusers = true")
+            .with_guard("guarded.orders", "orders/%");
+        let file = settings.write(&dir);
+        let mut config = Config::parse(&file, &settings.to_string()).unwrap();
         let url = server.url("postgres", database);
-        install::install(&config, Some(&url)).await.unwrap();
+        install::install(section(&mut config), Some(&url))
+            .await
+            .unwrap();
         let gateway = start_gateway(&file);
         let port = gateway.address.port();
         Side {

@@ -233,12 +233,8 @@ async fn a_paused_writer_is_ended_and_does_not_block_its_successor() {
     for (form, token) in Unbound::BOTH.into_iter().zip([10, 20]) {
         let mut old = form.connect(&bed, &admin, &[("orders/1", token)]).await;
         assert_eq!(old.attempt(&format!("begin; {LATE}")).await, "ok");
-        run(
-            &bed.holder(gateway.address, &[("orders/1", token + 1)])
-                .await,
-            NEW,
-        )
-        .await;
+        let tickets = [("orders/1", token + 1)];
+        run(&bed.holder(gateway.address, &tickets).await, NEW).await;
         assert_eq!(old.attempt("commit").await, "ended", "{form:?}");
         assert_eq!(bed.value("orders").await, "new");
     }

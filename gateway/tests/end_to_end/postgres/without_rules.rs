@@ -17,11 +17,11 @@ mod transactions;
 use std::sync::Arc;
 
 use gateway::backend::postgres::uninstall::uninstall;
-use gateway::config::{FenceMode, PostgresConfig, Upstream};
+use gateway::config::{FenceMode, PostgresConfig};
 use tokio_postgres::Client;
 
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::{Bed, Running, start_server, ticket};
+use crate::common::{Bed, GatewayConfig, Running, start_server, ticket};
 use crate::postgres::schema::run;
 
 const LOCK: &str = "mail";
@@ -31,7 +31,7 @@ const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
 /// Removes the guards of a test database.
 pub(super) async fn unguarded(bed: Bed) -> Bed {
     let sql = "select fence.unguard('public.orders'); select fence.unguard('public.stock')";
-    run(&bed.admin().await, sql).await;
+    bed.sql(sql).await;
     bed
 }
 
@@ -43,12 +43,14 @@ async fn unfenced() -> Bed {
     bed
 }
 
+/// Returns the settings of a gateway without rules.
+fn settings(bed: &Bed) -> GatewayConfig {
+    bed.settings().without("guard")
+}
+
 /// Starts a gateway without rules.
 pub(super) async fn gateway_with(bed: &Bed, change: impl FnOnce(&mut PostgresConfig)) -> Running {
-    bed.gateway_with(|config| {
-        let Upstream::Postgres(postgres) = &mut config.upstream else {
-            panic!("not PostgreSQL")
-        };
+    bed.gateway_where(|postgres| {
         postgres.guards.clear();
         change(postgres);
     })

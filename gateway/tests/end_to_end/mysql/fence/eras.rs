@@ -2,12 +2,12 @@
 
 use mysql_async::prelude::Queryable;
 
-use crate::common::granted;
-use crate::common::mysql::{MysqlBed, refused, run};
+use crate::common::mysql::{MysqlBed, refused, run, run_all};
+use crate::scenarios::lost_marks::assert_only_granted_tokens_are_admitted;
 
 #[tokio::test]
 async fn a_server_restart_voids_old_registrations() {
-    let mut bed = MysqlBed::on(std::sync::Arc::new(crate::common::mysql::start_server(&[]))).await;
+    let mut bed = MysqlBed::alone().await;
     let old_number = {
         let gateway = bed.gateway().await;
         // After crash recovery, the database server assigns the first connection IDs to its own
@@ -26,15 +26,10 @@ async fn a_server_restart_voids_old_registrations() {
          null, null, null from fence.boot where one = fence.latest()",
         bed.database
     );
-    run(&mut admin, &rows).await.unwrap();
-    run(
-        &mut admin,
-        "delete from fence.hw where lck like '%orders/2'",
-    )
-    .await
-    .unwrap();
+    let lose_mark = "delete from fence.hw where lck like '%orders/2'";
+    run_all(&mut admin, &[&rows, lose_mark]).await;
     drop(admin);
-    let server = std::sync::Arc::get_mut(&mut bed.server).unwrap();
+    let server = bed.own_server();
     server.crash();
     server.run().unwrap();
     // A connection that bypasses the gateway reuses the old connection ID.
@@ -48,22 +43,7 @@ async fn a_server_restart_voids_old_registrations() {
     assert_eq!(reused.id(), old_number);
     let (code, _) = refused(run(&mut reused, "update orders set v = 'x'").await);
     assert_eq!(code, "FN002");
-    let lock = format!("{}/orders/1", bed.database);
-    bed.cell = granted(&[(&lock, 8)], 20);
-    let gateway = bed.gateway().await;
-    for (lock, token) in [("orders/2", 6), ("orders/1", 5)] {
-        let (code, message) = refused(bed.try_holder(gateway.address, &[(lock, token)]).await);
-        assert_eq!(code, "FN001", "{message}");
-    }
-    let mut app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
-    run(&mut app, "update orders set v = 'y'").await.unwrap();
-    // This token was granted after the era began, so no lost mark can be higher and the gateway
-    // does not ask the cell.
-    bed.holder(gateway.address, &[("orders/2", 21)]).await;
-    assert_eq!(
-        refused(bed.try_holder(gateway.address, &[("orders/2", 20)]).await).0,
-        "FN001"
-    );
+    assert_only_granted_tokens_are_admitted(&mut bed).await;
 }
 
 #[tokio::test]
@@ -73,8 +53,7 @@ async fn beginning_an_era_again_does_not_block_writers() {
     let gateway = bed.gateway().await;
     let holder = || bed.holder(gateway.address, &[("orders/1", 3)]);
     let (mut first, mut second) = (holder().await, holder().await);
-    run(&mut first, "begin").await.unwrap();
-    run(&mut first, WRITE).await.unwrap();
+    run_all(&mut first, &["begin", WRITE]).await;
     let waiter = second.id();
     let waiting = tokio::spawn(async move { run(&mut second, WRITE).await });
     bed.until_waiting(waiter).await;
@@ -82,42 +61,34 @@ async fn beginning_an_era_again_does_not_block_writers() {
     // Simulate a second gateway that notices the same database restart and also begins an era.
     let era: Option<i64> = admin.query_first("call fence.begin_era()").await.unwrap();
     let horizon = format!("call fence.set_horizon({}, 0)", era.unwrap());
-    run(&mut admin, &horizon).await.unwrap();
-    run(&mut first, WRITE).await.unwrap();
+    run_all(&mut admin, &[&horizon]).await;
+    run_all(&mut first, &[WRITE]).await;
     // Beginning the era and writing again did not block, although the first transaction is still
     // open and another writer still waits for it.
     assert!(bed.lock_waiters().await.contains(&waiter));
-    run(&mut first, "commit").await.unwrap();
+    run_all(&mut first, &["commit"]).await;
     waiting.await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn without_the_fence_every_write_fails_closed() {
-    let bed = MysqlBed::on(std::sync::Arc::new(crate::common::mysql::start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
     let mut app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
-    let (mut admin, mut unbound) = (
-        bed.admin().await,
-        bed.unbound_holder(&[("orders/1", 5)]).await,
-    );
-    run(&mut admin, "drop database fence").await.unwrap();
-    assert!(
-        run(&mut unbound, "update orders set v = 'x'")
-            .await
-            .is_err()
-    );
-    assert!(run(&mut app, "update orders set v = 'x'").await.is_err());
+    let mut unbound = bed.unbound_holder(&[("orders/1", 5)]).await;
+    bed.sql("drop database fence").await;
+    for conn in [&mut unbound, &mut app] {
+        assert!(run(conn, "update orders set v = 'x'").await.is_err());
+    }
     let (code, message) = refused(bed.try_holder(gateway.address, &[("orders/1", 6)]).await);
     assert!(
         code == "FN004" && message.contains("gateway install"),
         "{message}"
     );
     assert_eq!(bed.value("orders").await, "start");
-    let findings = gateway::backend::mysql::check::check(&bed.mysql())
-        .await
-        .unwrap();
+    let findings = bed.checked().await;
     assert!(findings[0].what.contains("not installed"), "{findings:?}");
     bed.install().await;
     let mut app = bed.holder(gateway.address, &[("orders/1", 6)]).await;
-    run(&mut app, "update orders set v = 'y'").await.unwrap();
+    run_all(&mut app, &["update orders set v = 'y'"]).await;
 }

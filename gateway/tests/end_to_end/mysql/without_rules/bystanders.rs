@@ -31,10 +31,8 @@ async fn a_missing_fence_or_a_superuser_has_only_its_tickets_refused() {
     let url = bed.server.url("root", "mysql");
     uninstall(&bed.mysql(), Some(&url)).await.unwrap();
     let gateway = serve(&bed).await;
-    let (mut app, mut root) = (
-        bed.app(&gateway).await,
-        connect(&bed.url("root", gateway.address)).await,
-    );
+    let mut app = bed.app(&gateway).await;
+    let mut root = connect(&bed.url("root", gateway.address)).await;
     run_all(&mut root, &["create database test_shop", WRITE]).await;
     assert_eq!(code(&mut app, &job(&bed, 5)).await, "FN004");
     run_all(&mut app, &["rollback", WRITE]).await;
@@ -76,11 +74,8 @@ async fn a_backup_lock_stops_neither_reads_nor_logins() {
     run_all(&mut bed.app(&gateway).await, &["select * from orders"]).await;
     run_all(&mut backup, &["unlock tables"]).await;
     until(async || number(&mut backup, "select count(*) from fence.session").await == 0).await;
-    run_all(
-        &mut app,
-        &[&bed.present(&[("orders/1", 6)]), "delete from orders"],
-    )
-    .await;
+    let present = bed.present(&[("orders/1", 6)]);
+    run_all(&mut app, &[&present, "delete from orders"]).await;
 }
 
 #[tokio::test]

@@ -1,10 +1,9 @@
 //! Logins whose user name has locks, and `fenced_users`.
 
-use gateway::config::Upstream;
 use mysql_async::prelude::Queryable;
 use mysql_async::{ChangeUserOpts, Conn};
 
-use super::{MANUAL, READ_COMMITTED, WRITE, job, serve, serve_with, writes};
+use super::{MANUAL, READ_COMMITTED, WRITE, job, overtake, serve, serve_with, writes};
 use crate::common::mysql::{CLEAR, MysqlBed, code, connect, refused, run, run_all, try_connect};
 use crate::common::{Running, granting, login};
 
@@ -30,7 +29,12 @@ pub(super) fn name(bed: &MysqlBed, lock: &str, token: u64, user: &str) -> String
     login(&[(&bed.lock(lock), token)], user)
 }
 
-async fn change_user(conn: &mut Conn, user: &str) -> Result<(), mysql_async::Error> {
+/// Logs in as [`USER`] under a lock.
+pub(super) async fn log_in(bed: &MysqlBed, gateway: &Running, lock: &str, token: u64) -> Conn {
+    connect(&bed.url(&name(bed, lock, token, USER), gateway.address)).await
+}
+
+pub(super) async fn change_user(conn: &mut Conn, user: &str) -> Result<(), mysql_async::Error> {
     let password = user.ends_with("native").then(|| "pencil".to_owned());
     let user = ChangeUserOpts::new().with_user(Some(user.to_owned()));
     conn.change_user(user.with_pass(password)).await
@@ -49,9 +53,8 @@ async fn step(conn: &mut Conn, step: &str) -> Result<(), mysql_async::Error> {
 async fn no_command_removes_the_locks_of_a_login() {
     let bed = granting_all(MysqlBed::new().await);
     let gateway = gateway(&bed).await;
-    let log_in =
-        async |token| connect(&bed.url(&name(&bed, "job", token, USER), gateway.address)).await;
-    assert_no_escape(&bed, log_in).await;
+    let holder = async |token| log_in(&bed, &gateway, "job", token).await;
+    assert_no_escape(&bed, holder).await;
 }
 
 /// Asserts that no sequence of commands frees a connection from the lock `job`. `log_in` connects
@@ -85,7 +88,7 @@ pub(super) async fn assert_no_escape(bed: &MysqlBed, log_in: impl AsyncFn(u64) -
             assert_eq!(result.is_err(), *sql == stale, "{escape:?}: {result:?}");
         }
         run_all(&mut old, &[WRITE]).await;
-        run_all(&mut bed.app(&second).await, &[&job(bed, token + 1)]).await;
+        overtake(bed, &second, token + 1).await;
         let before = writes(bed).await;
         // The old holder ignores all errors, and tries the same way out again.
         for sql in [&[WRITE, "commit", "rollback"], escape, &[CLEAR]].concat() {
@@ -100,8 +103,7 @@ pub(super) async fn assert_no_escape(bed: &MysqlBed, log_in: impl AsyncFn(u64) -
 async fn a_wrapped_pool_works_on_top_of_a_login() {
     let bed = granting_all(MysqlBed::new().await);
     let gateway = gateway(&bed).await;
-    let user = name(&bed, "other", 5, USER);
-    let mut holder = connect(&bed.url(&user, gateway.address)).await;
+    let mut holder = log_in(&bed, &gateway, "other", 5).await;
     for set in [job(&bed, 5), bed.present(&[("other", 5)]), job(&bed, 5)] {
         run_all(&mut holder, &["begin", &set]).await;
         // Clients compare this with the number of their own tickets.
@@ -109,7 +111,7 @@ async fn a_wrapped_pool_works_on_top_of_a_login() {
         run_all(&mut holder, &[WRITE, "commit", WRITE]).await;
     }
     run_all(&mut holder, &["begin", &job(&bed, 5), WRITE]).await;
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     assert!(run(&mut holder, "commit").await.is_err());
     assert_eq!(writes(&bed).await, 6);
 }
@@ -127,11 +129,11 @@ async fn a_change_of_user_is_checked_like_a_login() {
     let (mut old, user) = (bed.app(&gateway).await, name(&bed, "job", 5, "native"));
     change_user(&mut old, &user).await.unwrap();
     run_all(&mut old, &[WRITE]).await;
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     assert!(run(&mut old, WRITE).await.is_err());
 
     // The login's locks must not give their rights to a user that could not claim them.
-    let mut holder = connect(&bed.url(&name(&bed, "job", 7, USER), gateway.address)).await;
+    let mut holder = log_in(&bed, &gateway, "job", 7).await;
     assert_eq!(refused(change_user(&mut holder, "app").await).0, "FN003");
 }
 
@@ -139,7 +141,7 @@ async fn a_change_of_user_is_checked_like_a_login() {
 async fn a_login_that_cannot_be_fenced_fails_with_its_cause() {
     let bed = granting_all(MysqlBed::new().await);
     let gateway = gateway(&bed).await;
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     for (user, expected, cause) in [
         (name(&bed, "job", 5, USER), "FN001", "needs 6"),
         (name(&bed, "job", 2000, USER), "FN001", "does not grant"),
@@ -166,14 +168,9 @@ async fn a_login_that_cannot_be_fenced_fails_with_its_cause() {
 #[tokio::test]
 async fn the_locks_of_a_fenced_user_satisfy_guard_rules() {
     let bed = granting_all(MysqlBed::new().await);
-    let gateway = bed.gateway_with(|config| {
-        if let Upstream::Mysql(mysql) = &mut config.upstream {
-            mysql.fenced_users = vec!["native".into()];
-        }
-    });
+    let gateway = bed.gateway_where(|it| it.fenced_users = vec!["native".into()]);
     let gateway = gateway.await;
-    let user = name(&bed, "orders/1", 5, USER);
-    let mut holder = connect(&bed.url(&user, gateway.address)).await;
+    let mut holder = log_in(&bed, &gateway, "orders/1", 5).await;
     let (orders, stock) = ("update orders set n = n + 1", "update stock set n = n + 1");
     assert_eq!(code(&mut holder, stock).await, "FN002");
     let further = bed.present(&[("stock/1", 5)]);
@@ -187,13 +184,12 @@ async fn the_locks_of_a_fenced_user_satisfy_guard_rules() {
 #[tokio::test]
 async fn without_guard_rules_any_user_may_claim_a_lock() {
     let bed = granting_all(MysqlBed::alone().await);
-    let drop_guarded = ["drop table orders, stock"];
-    run_all(&mut bed.admin().await, &drop_guarded).await;
+    bed.sql("drop table orders, stock").await;
     let gateway = serve(&bed).await;
     let mut holder = connect(&bed.url(&name(&bed, "job", 5, "app"), gateway.address)).await;
     let user = holder.query_first::<String, _>("select current_user()");
     assert_eq!(user.await.unwrap().unwrap(), "app@%");
     run_all(&mut holder, &[WRITE, "alter table free add m int"]).await;
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     assert!(run(&mut holder, WRITE).await.is_err());
 }

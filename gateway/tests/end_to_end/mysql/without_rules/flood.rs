@@ -53,10 +53,8 @@ async fn flood(mut bed: MysqlBed, handovers: u64) -> i64 {
     let mut requested = 0;
     for round in 1..=handovers {
         let (token, progress) = (round * 2, Arc::new(Progress::default()));
-        let (set, insert) = (
-            job(bed, token),
-            format!("insert into ledger values ({token})"),
-        );
+        let set = job(bed, token);
+        let insert = format!("insert into ledger values ({token})");
         let forms: [&[&str]; 4] = [
             &[&set, &insert],
             &[
@@ -75,11 +73,8 @@ async fn flood(mut bed: MysqlBed, handovers: u64) -> i64 {
         let mut holders = JoinSet::new();
         for form in forms {
             let form = form.iter().map(|it| (*it).to_owned()).collect();
-            holders.spawn(repeat(
-                bed.app(&gateways[0]).await,
-                form,
-                Arc::clone(&progress),
-            ));
+            let app = bed.app(&gateways[0]).await;
+            holders.spawn(repeat(app, form, Arc::clone(&progress)));
         }
         let user = login(&[(&lock, token)], "native:pencil");
         let (clear, call) = (CLEAR.to_owned(), format!("call commits({token})"));

@@ -115,7 +115,7 @@ async fn a_connection_is_closed_if_it_fails_to_end_its_lost_transaction() {
         run_all(&mut app, &[&job(&bed, token)]).await;
         run_all(&mut successor, &[&job(&bed, token + 1), "rollback"]).await;
         run_all(&mut app, &[opening]).await;
-        assert_eq!(refused(run(&mut app, ending).await).0, state, "{ending}");
+        assert_eq!(code(&mut app, ending).await, state, "{ending}");
         let outcome = run(&mut app, WRITE).await;
         assert!(
             matches!(outcome, Err(mysql_async::Error::Io(_))),

@@ -3,11 +3,10 @@
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
-use super::{WRITE, job, serve_with, until_gone, writes};
-use crate::common::mysql::{
-    MysqlBed, code, connect, is_mysql, number, refused, run, run_all, try_connect,
-};
-use crate::common::{Running, granting, login, until};
+use super::fenced_logins::{USER, gateway, log_in, name};
+use super::{WRITE, job, until_gone, writes};
+use crate::common::mysql::{MysqlBed, code, is_mysql, number, refused, run, run_all, try_connect};
+use crate::common::{Running, granting, until};
 
 const OPTIMIZE: &str = "optimize table fence.added, fence.boot, fence.era, fence.floor,
     fence.guarded, fence.held, fence.hw, fence.listed, fence.session";
@@ -16,34 +15,23 @@ const OPTIMIZE: &str = "optimize table fence.added, fence.boot, fence.era, fence
 const HORIZON: u64 = 200;
 const ENDED: u64 = 100;
 
-struct Stage {
-    bed: MysqlBed,
-    gateway: Running,
-}
-
-impl Stage {
-    async fn new() -> Stage {
-        let mut bed = MysqlBed::alone().await;
-        bed.cell = granting(&[&bed.lock("job"), &bed.lock("other")], ENDED);
-        bed.cell.newest.0 = HORIZON;
-        let gateway = serve_with(&bed, |it| it.fenced_users = vec!["native".into()]).await;
-        Stage { bed, gateway }
-    }
-
-    async fn log_in(&self, lock: &str, token: u64) -> Conn {
-        let user = login(&[(&self.bed.lock(lock), token)], "native:pencil");
-        connect(&self.bed.url(&user, self.gateway.address)).await
-    }
+/// Starts a private server, and a gateway at which `native` is a fenced user.
+async fn start() -> (MysqlBed, Running) {
+    let mut bed = MysqlBed::alone().await;
+    bed.cell = granting(&[&bed.lock("job"), &bed.lock("other")], ENDED);
+    bed.cell.newest.0 = HORIZON;
+    let gateway = gateway(&bed).await;
+    (bed, gateway)
 }
 
 #[tokio::test]
 async fn a_login_survives_a_rebuild_and_stays_fenced() {
-    let stage = Stage::new().await;
-    let (bed, mut holder) = (&stage.bed, stage.log_in("job", 5).await);
+    let (bed, gateway) = &start().await;
+    let mut holder = log_in(bed, gateway, "job", 5).await;
     for rebuild in [OPTIMIZE, "alter table fence.hw force, algorithm = copy"] {
         run_all(&mut holder, &["begin", WRITE]).await;
         bed.maintain(rebuild).await;
-        stage.log_in("other", 5).await;
+        log_in(bed, gateway, "other", 5).await;
         run_all(&mut holder, &["commit"]).await;
 
         // This time the holder's own admission is the first to notice, after an `install`.
@@ -54,10 +42,10 @@ async fn a_login_survives_a_rebuild_and_stays_fenced() {
     }
     bed.maintain(OPTIMIZE).await;
     // The marks are doubted, so the cell is asked about a token above the mark.
-    let mut late = bed.app(&stage.gateway).await;
+    let mut late = bed.app(gateway).await;
     assert_eq!(code(&mut late, &job(bed, ENDED)).await, "FN001");
     run_all(&mut holder, &["begin", WRITE]).await;
-    stage.log_in("job", 6).await;
+    log_in(bed, gateway, "job", 6).await;
     assert!(run(&mut holder, "commit").await.is_err());
     assert_eq!(writes(bed).await, 4);
     run_all(&mut late, &[&job(bed, HORIZON + 2)]).await;
@@ -65,8 +53,8 @@ async fn a_login_survives_a_rebuild_and_stays_fenced() {
 
 #[tokio::test]
 async fn a_login_ends_when_the_fence_is_emptied_restored_or_damaged() {
-    let stage = Stage::new().await;
-    let (bed, mut admin) = (&stage.bed, stage.bed.admin().await);
+    let (bed, gateway) = &start().await;
+    let mut admin = bed.admin().await;
     let trigger = admin.query_first::<Row, _>("show create trigger fence.hw_stamp");
     let trigger: String = trigger.await.unwrap().unwrap().get(2).unwrap();
     // These are the steps of a dump that has the holder's registration and its current mark.
@@ -86,11 +74,11 @@ async fn a_login_ends_when_the_fence_is_emptied_restored_or_damaged() {
     ];
     for (token, loss) in (5..).zip(losses) {
         eprintln!("{loss}");
-        let mut holder = stage.log_in("job", token).await;
+        let mut holder = log_in(bed, gateway, "job", token).await;
         bed.maintain(&loss).await;
         // An `install` must not stamp a restored table.
         bed.install().await;
-        stage.log_in("other", 5).await;
+        log_in(bed, gateway, "other", 5).await;
         until_gone(bed, holder.id()).await;
         assert!(run(&mut holder, WRITE).await.is_err());
     }
@@ -100,10 +88,10 @@ async fn a_login_ends_when_the_fence_is_emptied_restored_or_damaged() {
 /// MySQL 8.0 prepares a routine's statements again after a flush, and gets some subqueries wrong.
 #[tokio::test]
 async fn the_fence_gives_the_same_answers_after_flush_tables() {
-    let stage = Stage::new().await;
-    let mut admin = stage.bed.admin().await;
+    let (bed, gateway) = &start().await;
+    let mut admin = bed.admin().await;
     for token in 5..15 {
-        run_all(&mut stage.log_in("job", token).await, &[WRITE]).await;
+        run_all(&mut log_in(bed, gateway, "job", token).await, &[WRITE]).await;
         for (account, is_privileged) in [("app", 0), ("fence_owner", 1)] {
             let sql = format!("select fence.excess('{account}') is not null");
             assert_eq!(number(&mut admin, &sql).await, is_privileged, "{account}");
@@ -119,8 +107,8 @@ async fn a_further_login_is_refused_as_soon_as_its_account_or_a_role_is_privileg
     const MARIADB: &str = "set user,binlog replay";
     const MYSQL: &str = "binlog_admin,replication_applier,role_admin,session_variables_admin,\
         system_variables_admin";
-    let stage = Stage::new().await;
-    let (bed, mut admin) = (&stage.bed, stage.bed.admin().await);
+    let (bed, gateway) = &start().await;
+    let mut admin = bed.admin().await;
     let roles = [
         "create role near, far, everybody",
         "grant far to near",
@@ -130,9 +118,8 @@ async fn a_further_login_is_refused_as_soon_as_its_account_or_a_role_is_privileg
          /*!80000 set global mandatory_roles = 'missing, `everybody`@`%`' */",
     ];
     run_all(&mut admin, &roles).await;
-    let _first = stage.log_in("job", 5).await;
-    let user = login(&[(&bed.lock("job"), 5)], "native:pencil");
-    let url = bed.url(&user, stage.gateway.address);
+    let _first = log_in(bed, gateway, "job", 5).await;
+    let url = bed.url(&name(bed, "job", 5, USER), gateway.address);
     let further = if is_mysql() { MYSQL } else { MARIADB };
     let global = COMMON.split(',').chain(further.split(','));
     let global = global.map(|right| format!("{right} on *.*"));
@@ -147,21 +134,21 @@ async fn a_further_login_is_refused_as_soon_as_its_account_or_a_role_is_privileg
             }
             run_all(&mut admin, &[&format!("revoke {right} from {grantee}")]).await;
         }
-        stage.log_in("job", 5).await;
+        log_in(bed, gateway, "job", 5).await;
     }
     assert!(admitted.is_empty(), "{admitted:#?}");
 }
 
 #[tokio::test]
 async fn a_closed_login_is_released_by_the_next_admission_or_else_by_itself() {
-    let stage = Stage::new().await;
-    let mut admin = stage.bed.admin().await;
+    let (bed, gateway) = &start().await;
+    let mut admin = bed.admin().await;
     let rows = |conn: &Conn| {
         let id = conn.id();
         format!("select count(*) from fence.held where connection = {id}")
     };
-    let open = stage.log_in("job", 5).await;
-    let alone = stage.log_in("job", 5).await;
+    let open = log_in(bed, gateway, "job", 5).await;
+    let alone = log_in(bed, gateway, "job", 5).await;
     let of_alone = rows(&alone);
     alone.disconnect().await.unwrap();
     until(async || number(&mut admin, &of_alone).await == 0).await;
@@ -169,10 +156,10 @@ async fn a_closed_login_is_released_by_the_next_admission_or_else_by_itself() {
     run_all(&mut admin, &["drop procedure fence.give_back"]).await;
     // On a busy machine the next login may come too late, so the test repeats both.
     until(async || {
-        let closed = stage.log_in("job", 5).await;
+        let closed = log_in(bed, gateway, "job", 5).await;
         let of_closed = rows(&closed);
         closed.disconnect().await.unwrap();
-        stage.log_in("job", 5).await;
+        log_in(bed, gateway, "job", 5).await;
         number(&mut admin, &of_closed).await == 0
     })
     .await;

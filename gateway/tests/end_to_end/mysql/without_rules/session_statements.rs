@@ -5,7 +5,7 @@ use mysql_async::prelude::Queryable;
 use tokio::io::AsyncReadExt;
 
 use super::fenced_logins::{granting_all, name};
-use super::{MANUAL, WRITE, job, serve, serve_with, until_gone, writes};
+use super::{MANUAL, WRITE, job, overtake, serve, serve_with, until_gone, writes};
 use crate::common::in_time;
 use crate::common::mysql::{CLEAR, MysqlBed, run, run_all};
 use crate::common::mysql_raw::{RawMysql, command, query};
@@ -100,7 +100,7 @@ async fn clearing_forms_leave_a_transactions_ticket_in_force() {
     for (token, clear) in (10..).step_by(2).zip(CLEARING_FORMS) {
         let (mut old, set) = (bed.app(&gateway).await, job(&bed, token));
         run_all(&mut old, &[&set, clear, "begin", clear, WRITE, clear]).await;
-        run_all(&mut bed.app(&gateway).await, &[&job(&bed, token + 1)]).await;
+        overtake(&bed, &gateway, token + 1).await;
         assert!(run(&mut old, "commit").await.is_err(), "{clear}");
     }
     assert_eq!(writes(&bed).await, 0);

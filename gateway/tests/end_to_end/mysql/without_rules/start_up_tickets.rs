@@ -1,13 +1,9 @@
 //! Tickets in the connection attribute `fence_ticket`, which bind a connection like a login.
 
-use gateway::config::Config;
-use mysql_async::ChangeUserOpts;
-
-use super::fenced_logins::{USER, assert_no_escape, gateway};
-use super::{WRITE, job, serve, until_gone, writes};
-use crate::common::mysql::{
-    MysqlBed, code, number, refused, run, run_all, try_connect_with_tickets,
-};
+use super::fenced_logins::{USER, assert_no_escape, change_user, gateway};
+use super::{WRITE, overtake, serve, writes};
+use crate::common::mysql::{MysqlBed, code, number, refused, run_all, try_connect_with_tickets};
+use crate::common::tests;
 
 #[tokio::test]
 async fn a_successor_ends_an_idle_holder_without_any_rule_or_key() {
@@ -33,22 +29,8 @@ async fn a_successor_ends_an_idle_holder_without_any_rule_or_key() {
     assert_eq!(writes(&bed).await, 3);
 }
 
-#[tokio::test]
-async fn a_holder_survives_its_own_token_and_the_successors_of_other_locks() {
-    let bed = MysqlBed::new().await;
-    let gateway = serve(&bed).await;
-    let mut holder = bed.holder(gateway.address, &[("job", 5)]).await;
-    run_all(
-        &mut holder,
-        &["begin", &bed.present(&[("other", 5)]), WRITE, "commit"],
-    )
-    .await;
-    for tickets in [("job", 5), ("other", 6)] {
-        bed.holder(gateway.address, &[tickets]).await;
-        run_all(&mut holder, &[WRITE]).await;
-    }
-    assert_eq!(writes(&bed).await, 3);
-}
+tests!(Mysql => crate::scenarios::start_up_tickets:
+    only_a_successor_of_its_own_lock_ends_a_holder, the_key_fence_connections_has_no_effect);
 
 #[tokio::test]
 async fn no_command_removes_a_start_up_ticket() {
@@ -67,12 +49,9 @@ async fn a_start_up_ticket_still_binds_after_a_change_to_another_user() {
     let bed = MysqlBed::new().await;
     let gateway = serve(&bed).await;
     let mut old = bed.holder(gateway.address, &[("job", 5)]).await;
-    let native = ChangeUserOpts::new().with_user(Some("native".into()));
-    old.change_user(native.with_pass(Some("pencil".into())))
-        .await
-        .unwrap();
+    change_user(&mut old, "native").await.unwrap();
     run_all(&mut old, &[WRITE]).await;
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     assert_eq!(code(&mut old, WRITE).await, "FN001");
     assert_eq!(writes(&bed).await, 1);
 }
@@ -88,31 +67,5 @@ async fn a_start_up_ticket_needs_a_signature_and_does_not_satisfy_fenced_users()
     assert_eq!(refused(connect("app", "").await).0, "FN005");
     assert_eq!(refused(connect(USER, &ticket).await).0, "FN002");
     let mut holder = connect("app", &ticket).await.unwrap();
-    let listed = ChangeUserOpts::new().with_user(Some("native".into()));
-    let changed = holder.change_user(listed.with_pass(Some("pencil".into())));
-    assert_eq!(refused(changed.await).0, "FN002");
-}
-
-#[tokio::test]
-async fn fence_connections_is_accepted_and_has_no_effect() {
-    let bed = MysqlBed::new().await;
-    for (token, value) in [(10, true), (20, false)] {
-        let section = format!("[mysql]\nfence_connections = {value}\n");
-        let text = bed.config_text().replace("[mysql]\n", &section);
-        let parsed = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
-        let gateway = bed
-            .gateway_with(|config| config.upstream = parsed.upstream)
-            .await;
-
-        let mut old = bed.holder(gateway.address, &[("job", token)]).await;
-        let mut new = bed.app(&gateway).await;
-        run_all(&mut new, &[&job(&bed, token + 1), "select 1"]).await;
-        assert_eq!(code(&mut old, WRITE).await, "FN001", "{value}");
-        let ticket = bed.tickets(&[("job", token + 1)]);
-        let set = format!("set @fence_ticket = '{ticket}'");
-        assert_eq!(code(&mut new, &set).await, "FN005", "{value}");
-        until_gone(&bed, new.id()).await;
-        assert!(run(&mut new, WRITE).await.is_err(), "{value}");
-    }
-    assert_eq!(writes(&bed).await, 0);
+    assert_eq!(refused(change_user(&mut holder, "native").await).0, "FN002");
 }

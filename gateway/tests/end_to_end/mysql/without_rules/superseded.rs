@@ -3,10 +3,10 @@
 use mysql_async::ChangeUserOpts;
 use mysql_async::prelude::Queryable;
 
-use super::fenced_logins::{USER, gateway, granting_all, name};
-use super::{WRITE, job, serve, writes};
+use super::fenced_logins::{USER, gateway, granting_all, log_in};
+use super::{WRITE, job, overtake, serve, writes};
 use crate::common::mysql::{
-    CLEAR, MysqlBed, connect, number, refused, run, run_all, try_connect_with_tickets,
+    CLEAR, MysqlBed, number, refused, run, run_all, try_connect_with_tickets,
 };
 
 const TAKE: &str = "do get_lock(database(), 0)";
@@ -28,9 +28,9 @@ async fn a_superseded_login_loses_its_server_connection_and_gets_refusals() {
         &["lock tables free write"],
     ];
     for (token, pause) in (10..).step_by(2).zip(pauses) {
-        let mut old = connect(&bed.url(&name(&bed, "job", token, USER), gateway.address)).await;
+        let mut old = log_in(&bed, &gateway, "job", token).await;
         run_all(&mut old, &[&[TAKE], pause].concat()).await;
-        run_all(&mut bed.app(&gateway).await, &[&job(&bed, token + 1)]).await;
+        overtake(&bed, &gateway, token + 1).await;
         let id = old.id();
         let alive = format!("select count(*) from information_schema.processlist where id = {id}");
         assert_eq!(number(&mut admin, &alive).await, 0, "{pause:?}");
@@ -56,16 +56,13 @@ async fn a_superseded_login_loses_its_server_connection_and_gets_refusals() {
 async fn a_login_stays_bound_after_the_loss_of_another_lock() {
     let bed = granting_all(MysqlBed::new().await);
     let (gateway, mut admin) = (gateway(&bed).await, bed.admin().await);
-    let mut old = connect(&bed.url(&name(&bed, "other", 5, USER), gateway.address)).await;
+    let mut old = log_in(&bed, &gateway, "other", 5).await;
     run_all(&mut old, &[TAKE, "begin", &job(&bed, 5), WRITE]).await;
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     run_all(&mut old, &["do 1"]).await;
     assert_eq!(number(&mut admin, IS_FREE).await, 0);
-    run_all(
-        &mut bed.app(&gateway).await,
-        &[&bed.present(&[("other", 6)])],
-    )
-    .await;
+    let successor = bed.present(&[("other", 6)]);
+    run_all(&mut bed.app(&gateway).await, &[&successor]).await;
     assert_eq!(number(&mut admin, IS_FREE).await, 1);
 }
 
@@ -93,7 +90,7 @@ async fn a_stale_start_up_ticket_keeps_no_named_lock_and_changes_no_password() {
 async fn a_pools_reset_needs_no_admission_of_the_login() {
     let bed = granting_all(MysqlBed::new().await);
     let (gateway, mut admin) = (gateway(&bed).await, bed.admin().await);
-    let mut holder = connect(&bed.url(&name(&bed, "job", 5, USER), gateway.address)).await;
+    let mut holder = log_in(&bed, &gateway, "job", 5).await;
     // Each admission, which may need the lock service, would change this number.
     let admission = format!(
         "select number from fence.session where connection = {}",
@@ -107,7 +104,7 @@ async fn a_pools_reset_needs_no_admission_of_the_login() {
     holder.reset().await.unwrap();
     run_all(&mut holder, &[CLEAR, WRITE]).await;
     assert_eq!(number(&mut admin, &admission).await, before);
-    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    overtake(&bed, &gateway, 6).await;
     assert!(run(&mut holder, WRITE).await.is_err());
     assert_eq!(writes(&bed).await, 2);
 }

@@ -1,24 +1,23 @@
 //! Work without a ticket needs no fence, and installing one changes nothing for it.
 
-use std::sync::Arc;
-
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
-use gateway::config::Policy;
+use gateway::config::{Policy, PostgresConfig};
 use rustix::process::Signal;
 
 use super::{
-    BEGIN_ERA, LOCK, begin, commit, count, gateway, gateway_with, present, unfenced, unguarded,
-    write,
+    BEGIN_ERA, LOCK, begin, commit, count, gateway, gateway_with, present, settings, unfenced,
+    unguarded, write,
 };
-use crate::common::{
-    Bed, connect, refused, start_gateway, ticket, try_connect, until, with_startup_tickets,
-};
+use crate::common::{Bed, connect, refused, ticket, try_connect, until, with_startup_tickets};
 use crate::monitoring::{get, metric};
-use crate::postgres::schema::{
-    assert_no_problem, code, installed, parsed, run, text_with, try_install, write_config,
-};
+use crate::postgres::routes::{gateway_with_metrics, section};
+use crate::postgres::schema::{assert_no_problem, code, installed, run, try_install};
 use crate::postgres::transaction_tickets::PRESENT;
+
+fn config(bed: &Bed) -> PostgresConfig {
+    section(&mut bed.parse(&settings(bed))).clone()
+}
 
 #[tokio::test]
 async fn check_takes_no_trigger_of_the_fence_itself_for_a_forgotten_guard() {
@@ -55,22 +54,13 @@ async fn superusers_and_other_databases_are_served_but_get_no_tickets() {
 async fn only_a_pinned_prepared_transaction_keeps_an_era_from_beginning() {
     let bed = unguarded(Bed::new().await).await;
     let (admin, direct) = (bed.admin().await, bed.bypass().await);
-    run(
-        &admin,
-        "select fence.admit('{a}', '{5}', null, null, null, 0, 1)",
-    )
-    .await;
+    let admit = "select fence.admit('{a}', '{5}', null, null, null, 0, 1)";
+    run(&admin, admit).await;
     let pin = "select fence_api.pin(array[pass]::text) from fence.epoch";
-    run(
-        &admin,
-        &format!("begin; {pin}; prepare transaction 'pinned'"),
-    )
-    .await;
-    run(
-        &direct,
-        "begin; insert into free values (1); prepare transaction 'bystander'",
-    )
-    .await;
+    let pinned = format!("begin; {pin}; prepare transaction 'pinned'");
+    run(&admin, &pinned).await;
+    let unpinned = "begin; insert into free values (1); prepare transaction 'bystander'";
+    run(&direct, unpinned).await;
     run(&admin, "delete from fence.boot").await;
     assert_eq!(code(&admin, BEGIN_ERA).await, "FN004");
     run(&admin, "rollback prepared 'pinned'").await;
@@ -83,12 +73,7 @@ async fn only_a_pinned_prepared_transaction_keeps_an_era_from_beginning() {
 async fn a_connection_outlasts_the_installation_and_removal_of_the_fence() {
     let bed = unfenced().await;
     let (dir, admin) = (bed.dir.path(), bed.admin().await);
-    let text = format!(
-        "metrics = \"unix:{}/metrics\"\n{}",
-        dir.display(),
-        text_with(&bed, "")
-    );
-    let gateway = start_gateway(&write_config(&bed, &text));
+    let gateway = gateway_with_metrics(&bed, settings(&bed));
     let url = bed.url("app", gateway.address);
     let app = connect(&url).await;
     run(&app, &write("before")).await;
@@ -102,11 +87,8 @@ async fn a_connection_outlasts_the_installation_and_removal_of_the_fence() {
     begin(&old, "", 5).await.unwrap();
     commit(&app, 6, "fenced").await;
     let value = async |name| {
-        metric(
-            &get(dir, "/metrics").await,
-            &format!("lockd_gateway_{name}"),
-            "",
-        ) as u64
+        let metrics = get(dir, "/metrics").await;
+        metric(&metrics, &format!("lockd_gateway_{name}"), "") as u64
     };
     assert_eq!(value("ended_connections_total").await, 1);
     assert_eq!(value("fenced_transactions_total").await, 3);
@@ -133,12 +115,11 @@ async fn clients_are_served_after_a_restart_that_locks_the_gateway_out() {
     let mut bed = unfenced().await;
     let config = installed(&bed, "").await;
     let dir = bed.dir.path().to_owned();
-    let metrics = format!("metrics = \"unix:{}/metrics\"\n", dir.display());
-    let gateway = start_gateway(&write_config(&bed, &(metrics + &text_with(&bed, ""))));
+    let gateway = gateway_with_metrics(&bed, settings(&bed));
     let superuser = bed.server.url("postgres", &bed.database);
     uninstall(&config, Some(&superuser)).await.unwrap();
 
-    let server = Arc::get_mut(&mut bed.server).unwrap();
+    let server = bed.own_server();
     server.stop();
     until(async || get(&dir, "/readyz").await.contains("no primary")).await;
     server.run().unwrap();
@@ -183,10 +164,7 @@ async fn an_ordinary_administrator_fences_an_application_that_owns_its_tables() 
          alter table orders owner to app"
     );
     run(&admin, &roles).await;
-    let (config, url) = (
-        parsed(&bed, &text_with(&bed, "")),
-        bed.server.url("boss", database),
-    );
+    let (config, url) = (config(&bed), bed.server.url("boss", database));
     // An installation that touched a table would wait for this migration.
     run(&admin, "begin; lock table orders, stock, free").await;
     for _ in 0..2 {
@@ -212,7 +190,7 @@ async fn an_ordinary_administrator_fences_an_application_that_owns_its_tables() 
 #[tokio::test]
 async fn an_observing_fence_still_fences_tickets_and_logins() {
     let bed = unfenced().await;
-    let mut config = parsed(&bed, &text_with(&bed, ""));
+    let mut config = config(&bed);
     config.policy = Policy::Observe;
     try_install(&bed, &config).await.unwrap();
     assert_eq!(count(&bed.admin().await, "pg_event_trigger").await, 0);

@@ -21,7 +21,7 @@ async fn only_a_verified_successor_gets_past_a_full_connection_limit() {
     bed.cell = granting(&[LOCK], 100);
     let limits = "create role plain_user login password 'pencil' connection limit 1;
         alter role app connection limit 1; alter role scram_user connection limit 1";
-    run(&bed.admin().await, limits).await;
+    bed.sql(limits).await;
     others_change_nothing(&bed).await;
     a_successor_gets_past_its_roles_limit(&bed).await;
     a_successor_gets_past_the_databases_limit(&bed).await;

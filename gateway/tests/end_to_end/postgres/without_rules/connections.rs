@@ -3,7 +3,7 @@
 use super::{BEGIN_ERA, LOCK, commit, count, gateway, unguarded, write};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{pbe, query, sync};
-use crate::common::{Bed, attempt, refused, until};
+use crate::common::{Bed, tests, until};
 use crate::postgres::schema::{code, run};
 
 /// The gateway has no rule and no `fenced_users`, and its cell confirms no grant.
@@ -28,25 +28,8 @@ async fn a_startup_ticket_needs_no_configuration_and_its_idle_holder_is_ended() 
     }
 }
 
-#[tokio::test]
-async fn an_admission_ends_the_connections_that_still_have_a_lower_ticket() {
-    let bed = unguarded(Bed::new().await).await;
-    let (first, second) = (gateway(&bed, None).await, gateway(&bed, None).await);
-    let old = bed.holder(first.address, &[(LOCK, 5)]).await;
-    run(&old, &write("old")).await;
-    let new = bed.holder(second.address, &[(LOCK, 6)]).await;
-    assert_eq!(attempt(&old, &write("late")).await, "ended");
-    assert_eq!(
-        refused(bed.try_holder(first.address, &[(LOCK, 5)]).await).0,
-        "FN001"
-    );
-    // A further holder of the same token ends no connection.
-    commit(&bed.app(&first).await, 6, "same").await;
-    run(&new, &write("new")).await;
-    commit(&bed.app(&first).await, 8, "newest").await;
-    assert_eq!(attempt(&new, &write("late")).await, "ended");
-    assert_eq!(bed.value("orders").await, "newest");
-}
+tests!(Postgres => crate::scenarios::start_up_tickets:
+    only_a_successor_of_its_own_lock_ends_a_holder);
 
 #[tokio::test]
 async fn a_backend_stays_fenced_after_its_client_has_left() {
@@ -59,18 +42,12 @@ async fn a_backend_stays_fenced_after_its_client_has_left() {
     until(async || count(&admin, running).await == 1).await;
     drop(old);
     // Repeat the gateway's call, whose time is unknown. Neither an era nor a sweep may follow it.
-    run(
-        &admin,
-        "select fence.forget(pid, started, number) from fence.session",
-    )
-    .await;
+    let forget = "select fence.forget(pid, started, number) from fence.session";
+    run(&admin, forget).await;
     run(&admin, "vacuum full fence.hw").await;
     run(&admin, BEGIN_ERA).await;
-    run(
-        &admin,
-        "select fence.raise_horizon(5), fence.remove_marks('{mail}', '{5}')",
-    )
-    .await;
+    let sweep = "select fence.raise_horizon(5), fence.remove_marks('{mail}', '{5}')";
+    run(&admin, sweep).await;
     assert_eq!(count(&admin, running).await, 1);
     commit(&bed.app(&gateway).await, 6, "new").await;
     assert_eq!(count(&admin, running).await, 0);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::fenced_logins::{bed, gateways};
 use super::{LOCK, count, gateway_with, write};
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::{Raw, msg, pbe, query, sync};
+use crate::common::raw::{msg, pbe, query, sync};
 use crate::common::{Bed, Running, connect, login, until};
 use crate::postgres::schema::run;
 
@@ -15,11 +15,7 @@ const SETTING: &str = "client_connection_check_interval";
 /// backend's end.
 async fn leave(bed: &Bed, gateway: &Running, messages: &[u8], wait: &str, resets: bool) {
     let (admin, user) = (bed.admin().await, login(&[(LOCK, 5)], "app"));
-    let mut job = Raw::connect(
-        gateway.address,
-        &[("user", &user), ("database", &bed.database)],
-    )
-    .await;
+    let mut job = bed.raw_login(gateway.address, &user, &[]).await.unwrap();
     job.send(messages).await;
     let backend = format!("pg_stat_activity where pid = {}", job.pid);
     let early = format!("{backend} and wait_event_type is distinct from '{wait}'");
@@ -58,14 +54,8 @@ async fn an_endless_result_before_terminate_ends_with_its_client() {
     let bed = bed().await;
     let gateway = gateway_with(&bed, |_| {}).await;
     let endless = query("select repeat('x', 9000), generate_series(1, 1e15)");
-    leave(
-        &bed,
-        &gateway,
-        &[endless, msg(b'X', b"")].concat(),
-        "Client",
-        false,
-    )
-    .await;
+    let last = [endless, msg(b'X', b"")].concat();
+    leave(&bed, &gateway, &last, "Client", false).await;
 }
 
 #[tokio::test]
@@ -75,10 +65,8 @@ async fn the_connection_check_is_only_a_default_for_logins_with_their_own_backen
     let [direct, pooled] = gateways(&bed, &pooler).await;
     let (admin, job) = (bed.admin().await, login(&[(LOCK, 5)], "app"));
     let value = async |user: &str, gateway: &Running| -> String {
-        let (client, sql) = (
-            connect(&bed.url(user, gateway.address)).await,
-            format!("show {SETTING}"),
-        );
+        let client = connect(&bed.url(user, gateway.address)).await;
+        let sql = format!("show {SETTING}");
         client.query_typed(&sql, &[]).await.unwrap()[0].get(0)
     };
     assert_eq!(value(&job, &direct).await, "1s");
@@ -90,10 +78,7 @@ async fn the_connection_check_is_only_a_default_for_logins_with_their_own_backen
         assert_eq!(value(&job, &direct).await, own);
     }
     // A server that refuses the gateway's query still serves the login.
-    run(
-        &admin,
-        &format!("{alter} reset all; revoke all on pg_settings from public"),
-    )
-    .await;
+    let revoke = format!("{alter} reset all; revoke all on pg_settings from public");
+    run(&admin, &revoke).await;
     assert_eq!(value(&job, &direct).await, "0");
 }

@@ -20,8 +20,8 @@ async fn restart_after(bed: &mut Bed, locks: i64) {
          insert into fence.epoch (lock, token, home)
            select lock, 5, 'fence.epoch'::regclass from marks"
     );
-    run(&bed.admin().await, &used).await;
-    let server = Arc::get_mut(&mut bed.server).unwrap();
+    bed.sql(&used).await;
+    let server = bed.own_server();
     server.stop();
     server.run().unwrap();
 }

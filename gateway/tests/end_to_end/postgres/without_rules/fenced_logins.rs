@@ -1,14 +1,15 @@
 //! Logins whose user name has locks, and `fenced_users`.
 
-use gateway::config::{FenceMode, PostgresConfig, Unguarded, Upstream};
+use gateway::config::{FenceMode, Unguarded};
 use tokio_postgres::Client;
 
-use super::{LOCK, commit, gateway_with, unguarded, write};
+use super::{LOCK, commit, gateway, gateway_with, unguarded, write};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::{
     Bed, Running, certificate, connect, granting, login, refused, ticket, try_connect,
     with_startup_tickets,
 };
+use crate::postgres::routes::section;
 use crate::postgres::schema::{code, run};
 use crate::postgres::transaction_tickets::local;
 
@@ -22,13 +23,7 @@ pub(super) async fn bed() -> Bed {
 
 /// Starts a gateway in each mode, the second behind the pooler.
 pub(super) async fn gateways(bed: &Bed, pooler: &PrivatePooler) -> [Running; 2] {
-    let pooled = |it: &mut PostgresConfig| {
-        (it.mode, it.pooler) = (FenceMode::Transaction, Some(pooler.config()));
-    };
-    [
-        gateway_with(bed, |_| {}).await,
-        gateway_with(bed, pooled).await,
-    ]
+    [gateway(bed, None).await, gateway(bed, Some(pooler)).await]
 }
 
 async fn job(bed: &Bed, gateway: &Running, locks: &[(&str, u64)]) -> Client {
@@ -145,9 +140,7 @@ async fn psql_logs_in_with_scram_and_tls() {
     let authority = tls.certificate.display().to_string();
     let gateway = bed.gateway_with(|config| {
         config.tls = Some(tls);
-        if let Upstream::Postgres(postgres) = &mut config.upstream {
-            postgres.guards.clear();
-        }
+        section(config).guards.clear();
     });
     let gateway = gateway.await;
     let url = bed.url(&login(&[(LOCK, 5)], "scram_user:pencil"), gateway.address);
@@ -222,11 +215,8 @@ async fn where_tickets_grant_rights_only_fenced_users_may_claim_a_lock() {
     assert!(is_refused(&bed, gateway_with(&bed, |_| {}).await).await);
 
     for mode in [FenceMode::Row, FenceMode::Transaction] {
-        let gateway = bed.gateway_with(|config| {
-            if let Upstream::Postgres(postgres) = &mut config.upstream {
-                (postgres.mode, postgres.fenced_users) = (mode, vec!["app".into()]);
-            }
-        });
+        let gateway =
+            bed.gateway_where(|it| (it.mode, it.fenced_users) = (mode, vec!["app".into()]));
         let gateway = gateway.await;
         let job = connect(&bed.url(&user, gateway.address)).await;
         let stock = "update stock set n = n + 1";

@@ -30,11 +30,8 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
     bed.cell = granting(&[LOCK], 10 + 2 * rounds);
     let bed = &bed;
     let admin = bed.admin().await;
-    run(
-        &admin,
-        "create table mails (token int, writer int); grant all on mails to app",
-    )
-    .await;
+    let table = "create table mails (token int, writer int); grant all on mails to app";
+    run(&admin, table).await;
     let gateways = [gateway(bed, pooler).await, gateway(bed, pooler).await];
     for round in 0..rounds {
         let token = 10 + 2 * round;
@@ -54,11 +51,8 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
                 insert(writer),
                 "commit".into(),
             ];
-            writers.spawn(repeat(
-                bed.app(&gateways[0]).await,
-                statements,
-                Arc::clone(&stop),
-            ));
+            let client = bed.app(&gateways[0]).await;
+            writers.spawn(repeat(client, statements, Arc::clone(&stop)));
         }
         for writer in 10..12 {
             // The gateway remembers no text of this length, so it holds the ticket back each time.
@@ -84,11 +78,8 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
             writers.spawn(repeat(job, vec![insert(6)], Arc::clone(&stop)));
         }
         let enqueue = vec!["insert into mails select 0 from pg_sleep(0.002)".into()];
-        let request = tokio::spawn(repeat(
-            bed.app(&gateways[0]).await,
-            enqueue,
-            Arc::clone(&stop),
-        ));
+        let client = bed.app(&gateways[0]).await;
+        let request = tokio::spawn(repeat(client, enqueue, Arc::clone(&stop)));
         let written = format!("mails where token = {token}");
         let active = format!("(select distinct writer from {written}) w");
         until(async || count(&admin, &active).await as usize == writers.len()).await;

@@ -1,13 +1,8 @@
 //! A ticket in a form that the gateway does not rewrite is refused, because it would fence nothing.
 
 use super::{LOCK, gateway, unguarded};
-use crate::common::raw::{Raw, execute, msg, parse, pbe, query, sync};
+use crate::common::raw::{bind_values, bound, execute, msg, pbe, query, sync};
 use crate::common::{Bed, ticket};
-use crate::postgres::transaction_tickets::bind_values;
-
-fn bound(sql: &str, values: &[&str]) -> Vec<u8> {
-    [parse("", sql), bind_values("", values), execute(), sync()].concat()
-}
 
 /// Builds a fast-path call of `set_config`.
 fn function_call(values: [&str; 3]) -> Vec<u8> {
@@ -107,8 +102,8 @@ async fn a_login_presents_its_ticket_in_any_case_or_is_refused() {
         ("options", format!("-c FENCE.TICKET={stale}"), "FN001"),
         ("options", format!("-ecfence.ticket={stale}"), "FN005"),
     ] {
-        let login = [("user", "app"), ("database", &bed.database), (name, &value)];
-        let error = Raw::try_connect(gateway.address, &login).await.err();
+        let further = [(name, value.as_str())];
+        let error = bed.raw_login(gateway.address, "app", &further).await.err();
         assert!(error.is_some_and(|it| it.starts_with(code)), "{value}");
     }
 }

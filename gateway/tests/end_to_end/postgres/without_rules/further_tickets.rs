@@ -76,7 +76,7 @@ async fn commits_after_handover(bed: &Bed, address: SocketAddr, steps: &str, rou
     for step in steps.trim_start_matches("start-up, ").split(", ") {
         let sql = statement(step, round);
         let said = match round % 2 {
-            0 => old.outcome(&query(&sql), 1).await,
+            0 => old.say(&[&sql]).await,
             _ => old.outcome(&[pbe(&sql), sync()].concat(), 1).await,
         };
         assert_eq!(

@@ -12,7 +12,7 @@ use tokio_postgres::Client;
 use super::{BEGIN_ERA, LOCK, commit, count, gateway, gateway_with, unfenced, unguarded, write};
 use crate::common::raw::query;
 use crate::common::{
-    Bed, Running, connect, granting, in_time, login, start_gateway, ticket, try_connect, until,
+    Bed, Running, connect, granting, in_time, login, ticket, try_connect, until,
     with_startup_tickets,
 };
 use crate::postgres::hosted::hosted;
@@ -44,7 +44,7 @@ impl Holder {
         let mut vanished = bed.raw_holder(gateway.address, &[(LOCK, token)]).await;
         // Otherwise the server would end this backend itself, a second after its client has gone.
         let unwatched = format!("{name}; set client_connection_check_interval = 0");
-        vanished.outcome(&query(&unwatched), 1).await;
+        vanished.say(&[&unwatched]).await;
         vanished.outcome(&query(&slow), 0).await;
         let busy = idle.pop().unwrap();
         let in_flight = tokio::spawn(async move { busy.batch_execute(&slow).await });
@@ -122,19 +122,14 @@ async fn a_gateway_that_admits_nobody_finds_a_replaced_fence_by_itself() {
 #[tokio::test]
 async fn a_reloaded_gateway_still_knows_its_fenced_connections() {
     let bed = Bed::new().await;
-    let file = bed.dir.path().join("gateway.toml");
-    let configure = |more: &str| {
-        let section = format!("[postgres]\n{more}");
-        std::fs::write(&file, bed.config_text().replace("[postgres]", &section)).unwrap();
-    };
-    configure("");
-    let gateway = start_gateway(&file);
+    let gateway = bed.gateway_process();
     let url = |user| bed.url(user, gateway.address);
     let old = bed.holder(gateway.address, &[(LOCK, 5)]).await;
-    configure("allow_superusers = true");
+    let lenient = bed.settings().with_server("allow_superusers = true");
+    lenient.write(&bed.dir);
     gateway.signal(Signal::HUP);
     until(async || try_connect(&url("postgres")).await.is_ok()).await;
-    run(&bed.admin().await, "truncate fence.session").await;
+    bed.sql("truncate fence.session").await;
     bed.holder(gateway.address, &[(LOCK, 6)]).await;
     assert!(old.batch_execute("delete from free").await.is_err());
 }
@@ -184,10 +179,8 @@ async fn a_hosted_administrators_uninstall_ends_all_fenced_connections_or_none()
     config.guards.clear();
     install(&config, Some(&url)).await.unwrap();
     let (admin, gateway) = (bed.admin().await, gateway(&bed, None).await);
-    let (old, bystander) = (
-        Holder::new(&bed, &gateway, 5).await,
-        bed.app(&gateway).await,
-    );
+    let old = Holder::new(&bed, &gateway, 5).await;
+    let bystander = bed.app(&gateway).await;
 
     let lenient = gateway_with(&bed, |it| it.allow_superusers = true).await;
     let superuser = connect(&bed.url(&login(&[(LOCK, 5)], "postgres"), lenient.address)).await;

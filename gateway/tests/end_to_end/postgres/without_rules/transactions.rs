@@ -11,7 +11,7 @@ use crate::common::stall::Stall;
 use crate::common::{
     Bed, connect, granted, in_time, refused, start_gateway, start_server, ticket, until,
 };
-use crate::postgres::schema::{code, run, text_with, write_config};
+use crate::postgres::schema::{code, run};
 use crate::postgres::transaction_tickets::local;
 
 /// Admits a ticket, and returns the statement that pins its pass without the relay's help.
@@ -23,10 +23,8 @@ async fn pin_of(client: &Client, token: u64) -> String {
 #[tokio::test]
 async fn a_paused_holder_neither_commits_nor_blocks_whatever_it_has_done() {
     let bed = unguarded(Bed::new().await).await;
-    let (admin, pooler) = (
-        bed.admin().await,
-        PrivatePooler::start(bed.server.port(), 4),
-    );
+    let admin = bed.admin().await;
+    let pooler = PrivatePooler::start(bed.server.port(), 4);
     let works = [
         &write("old"),
         "create table late ()",
@@ -37,11 +35,8 @@ async fn a_paused_holder_neither_commits_nor_blocks_whatever_it_has_done() {
     for pooler in [None, Some(&pooler)] {
         let gateway = gateway(&bed, pooler).await;
         let (new, request) = (bed.app(&gateway).await, bed.app(&gateway).await);
-        run(
-            &request,
-            &format!("begin; insert into free values ({token})"),
-        )
-        .await;
+        let insert = format!("begin; insert into free values ({token})");
+        run(&request, &insert).await;
         for (round, work) in works.iter().cycle().take(6).enumerate() {
             token += 2;
             let old = bed.app(&gateway).await;
@@ -112,8 +107,8 @@ async fn a_commit_in_transit_is_fenced_although_its_gateway_is_paused_or_killed(
     let server = bed.server.address().parse().unwrap();
     for (signal, token) in [(Signal::STOP, 10), (Signal::KILL, 20)] {
         let line = Stall::start(server).await;
-        let text = text_with(&bed, "").replace(&bed.server.address(), &line.address.to_string());
-        let file = write_config(&bed, &text);
+        let settings = bed.settings_at(line.address).without("guard");
+        let file = settings.write(&bed.dir);
         let first = tokio::task::spawn_blocking(move || start_gateway(&file));
         let first = first.await.unwrap();
         let old = connect(&bed.url("app", first.address)).await;
@@ -229,14 +224,14 @@ async fn no_pass_outlives_a_restart_or_a_promotion() {
     let pin = pin_of(&bed.app(&first).await, 5).await;
     run(&bed.bypass().await, &pin).await;
 
-    let server = Arc::get_mut(&mut bed.server).unwrap();
+    let server = bed.own_server();
     server.stop();
     server.run().unwrap();
     assert_eq!(code(&bed.bypass().await, &pin).await, "FN004");
     commit(&bed.app(&first).await, 5, "restarted").await;
 
     bed.server = Arc::new(lockd_testbed::postgres::replica(&bed.server).unwrap());
-    run(&bed.admin().await, "select pg_promote()").await;
+    bed.sql("select pg_promote()").await;
     assert_eq!(code(&bed.bypass().await, &pin).await, "FN004");
     bed.cell = granted(&[(LOCK, 8)], 9);
     let second = gateway(&bed, None).await;
