@@ -29,6 +29,7 @@ mod processes;
 mod redis;
 mod refused_connections;
 mod reload;
+mod scenarios;
 mod server_tls;
 mod setup;
 mod slow_checks;
