@@ -17,8 +17,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{granted, start_with, ticket, verifier, write_client_config};
-use crate::common::{in_time, until};
+use crate::common::http::store_settings;
+use crate::common::{granted, in_time, start_with, ticket, until, verifier, write_client_config};
 
 struct Server {
     addr: SocketAddr,
@@ -233,10 +233,7 @@ async fn the_store_survives_malformed_requests() {
 async fn the_store_recovers_from_a_disk_error() {
     let dir = tempfile::tempdir().unwrap();
     write_client_config(&dir.path().join("client.toml"));
-    let config = dir.path().join("gateway.toml");
-    let text = "listen = \"127.0.0.1:0\"\n[store]\ndata = \"data\"\n\
-                [cell]\nclient_config = \"client.toml\"\n";
-    std::fs::write(&config, text).unwrap();
+    let config = store_settings().write(&dir);
     // Ignoring SIGXFSZ makes a write beyond the limit fail, as on a full disk, instead of killing
     // the process.
     let mut command = Command::new("sh");
@@ -252,7 +249,7 @@ async fn the_store_recovers_from_a_disk_error() {
         };
         prlimit(Some(gateway.pid()), Resource::Fsize, limit).unwrap();
     };
-    let file = dir.path().join("data/store.redb");
+    let file = dir.path().join("store/store.redb");
     let server = Server {
         addr: gateway.address,
         _dir: dir,
@@ -303,11 +300,8 @@ async fn the_store_recovers_from_a_disk_error() {
 #[test]
 fn a_file_of_zero_length_becomes_a_store_with_a_warning() {
     let dir = tempfile::tempdir().unwrap();
-    let (config, log) = (dir.path().join("gateway.toml"), dir.path().join("log"));
+    let (config, log) = (store_settings().write(&dir), dir.path().join("log"));
     write_client_config(&dir.path().join("client.toml"));
-    let text = "listen = \"127.0.0.1:0\"\n[store]\ndata = \"store\"\n\
-                [cell]\nclient_config = \"client.toml\"\n";
-    std::fs::write(&config, text).unwrap();
     let warns = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
         command.args(["serve", "--config"]).arg(&config);

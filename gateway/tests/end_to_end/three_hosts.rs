@@ -16,12 +16,11 @@ use lockd_testbed::Server;
 use lockd_testbed::process::Process;
 use tempfile::TempDir;
 
-use crate::common::PATIENCE;
 use crate::common::production::{
-    JOB, Kind, Site, cell_commands, cron_command, crontab_variables, gateway_commands, printed,
-    programs, retry,
+    JOB, Site, cell_commands, cron_command, crontab_variables, gateway_commands, printed, programs,
+    retry,
 };
-use crate::{mysql, postgres};
+use crate::common::{Database, PATIENCE};
 
 /// The variable that tells a test that it runs in its own namespaces.
 const INSIDE: &str = "LOCKD_TEST_IN_NAMESPACES";
@@ -54,9 +53,9 @@ struct Installation {
 #[ignore = "needs root, for namespaces"]
 fn three_hosts_fence_a_job_in_postgresql() {
     in_namespaces(Init::Shell, || {
-        let site = Site::on_test_hosts(Kind::Postgres);
-        let (primary, replica) = postgres::production::start_pair(&site);
-        let writes = || postgres::production::writes(&site, &primary);
+        let site = Site::on_test_hosts(Database::Postgres);
+        let (primary, replica) = site.start_pair();
+        let writes = || site.writes(&primary);
         follow_page(&site, Init::Shell, &[&primary, &replica], writes, || {});
     });
 }
@@ -66,11 +65,11 @@ fn three_hosts_fence_a_job_in_postgresql() {
 #[ignore = "needs root, for namespaces"]
 fn three_hosts_fence_a_job_in_mariadb_or_mysql() {
     in_namespaces(Init::Shell, || {
-        let site = Site::on_test_hosts(Kind::Mysql);
-        let (primary, replica) = mysql::production::start_pair(&site);
-        let writes = || mysql::production::writes(&site, &primary);
+        let site = Site::on_test_hosts(Database::Mysql);
+        let (primary, replica) = site.start_pair();
+        let writes = || site.writes(&primary);
         let empty_cache = || {
-            mysql::production::query(&site, &primary, "flush privileges");
+            site.query(&primary, "flush privileges");
         };
         follow_page(
             &site,
@@ -116,7 +115,7 @@ fn follow_page(
         .map(|it| for_server(site, &it.replace("10.0.1.1,10.0.1.2", &servers.join(","))));
     let [url, ..] = hosts.each_ref().map(|host| {
         host.receive(&site.home("own").join("ca.pem"), "/root");
-        let is_stopped = site.kind == Kind::Postgres && host.name == hosts[0].name;
+        let is_stopped = site.kind == Database::Postgres && host.name == hosts[0].name;
         if is_stopped {
             let said = host.try_run("root", &gateway_setup).unwrap_err();
             assert!(said.contains("for these roles: app, nightly."), "{said}");

@@ -3,9 +3,12 @@
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use lockd_testbed::{Server, etcd};
+
+use super::{GatewayConfig, GatewayProcess, start_gateway};
 
 /// TTL of the holders' leases, seconds: longer than any test, which ends leases itself.
 const TTL: &str = "600";
@@ -66,15 +69,15 @@ impl Etcd {
         format!("{}://{}", self.scheme, self.server.address())
     }
 
-    /// Rewrites a gateway's configuration to use this etcd instead of a cell.
-    pub fn in_place_of_cell(&self, config: &str) -> String {
-        let section = format!(
-            "[locks]\nservice = \"etcd\"\nendpoints = [\"{}\"]\n",
-            self.url()
-        );
-        let cell = "[cell]\nclient_config = \"client.toml\"\n";
-        assert!(config.contains(cell), "{config}");
-        config.replace(cell, &section)
+    /// Changes a gateway's configuration to use this etcd instead of a cell.
+    pub fn in_place_of_cell(&self, settings: GatewayConfig) -> GatewayConfig {
+        let settings = settings.without("cell").set("locks.service", "etcd");
+        settings.set("locks.endpoints", vec![self.url()])
+    }
+
+    /// Starts a gateway process whose locks are in this etcd.
+    pub fn serve(&self, settings: GatewayConfig, dir: impl AsRef<Path>) -> GatewayProcess {
+        start_gateway(&self.in_place_of_cell(settings).write(dir))
     }
 
     /// Makes all later `etcdctl` calls log in as this user, given as `name:password`.

@@ -1,6 +1,7 @@
 //! Gateways in front of an HTTP server, a raw client, and a scriptable server that records its
 //! requests byte for byte.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -16,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use super::{Running, in_time, verifier, write_client_config};
+use super::{GatewayConfig, Running, in_time, verifier, write_client_config};
 
 /// How long an answer may take before a test fails.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -31,10 +32,8 @@ pub struct HttpBed {
     pub server: SocketAddr,
     pub dir: TempDir,
     pub cell: StaticCell,
-    /// Additional lines for the `[http]` section of the gateway's configuration.
-    pub settings: String,
-    /// Top-level lines of the gateway's configuration, placed before the `[http]` section.
-    pub policy: String,
+    /// Further settings, as TOML.
+    pub more: String,
 }
 
 impl HttpBed {
@@ -48,32 +47,29 @@ impl HttpBed {
                 newest: Token(HORIZON),
                 ..StaticCell::default()
             },
-            settings: "settle = \"1ms\"".into(),
-            policy: String::new(),
+            more: "[http]\nsettle = '1ms'".into(),
         }
     }
 
-    pub fn with(mut self, settings: &str) -> HttpBed {
-        settings.clone_into(&mut self.settings);
+    /// Replaces the further keys of the `[http]` section.
+    pub fn with(mut self, keys: &str) -> HttpBed {
+        self.more = format!("[http]\n{keys}");
         self
     }
 
+    /// Returns the contents of `gateway.toml`.
+    pub fn settings(&self) -> GatewayConfig {
+        let stock = "[[guard]]\npath = '/stock'\nlock = 'stock/%'";
+        let settings = orders_settings(self.server, "gateway").with(stock);
+        settings.with(&self.more)
+    }
+
     pub fn config_text(&self) -> String {
-        format!(
-            "listen = \"127.0.0.1:0\"\n{}\n\
-             [http]\nurl = \"http://{}\"\nlock = \"gateways/test\"\n\
-             control = \"gateway.sock\"\n{}\n\
-             [[guard]]\npath = \"/orders/{{id}}\"\nlock = \"orders/{{id}}\"\n\
-             [[guard]]\npath = \"/stock\"\nlock = \"stock/%\"\n\
-             [cell]\nclient_config = \"client.toml\"\n",
-            self.policy, self.server, self.settings
-        )
+        self.settings().to_string()
     }
 
     pub fn config_file(&self) -> PathBuf {
-        let file = self.dir.path().join("gateway.toml");
-        std::fs::write(&file, self.config_text()).unwrap();
-        file
+        self.settings().write(&self.dir)
     }
 
     pub async fn gateway(&self) -> Running {
@@ -91,6 +87,28 @@ impl HttpBed {
         let task = tokio::spawn(Arc::new(gateway).serve(listener));
         Running { address, task }
     }
+}
+
+/// Returns the settings of a gateway in front of nginx, whose control socket has this name.
+pub fn files_settings(server: &lockd_testbed::Server, name: &str, settle: &str) -> GatewayConfig {
+    orders_settings(server.address(), name).set("http.settle", settle)
+}
+
+fn orders_settings(server: impl Display, name: &str) -> GatewayConfig {
+    let settings = GatewayConfig::parse(
+        "listen = '127.0.0.1:0'
+         cell.client_config = 'client.toml'
+         http.lock = 'gateways/test'
+         guard = [{ path = '/orders/{id}', lock = 'orders/{id}' }]",
+    );
+    let settings = settings.set("http.url", format!("http://{server}"));
+    settings.set("http.control", format!("{name}.sock"))
+}
+
+/// Returns the settings of a gateway with an embedded store in the directory `store`.
+pub fn store_settings() -> GatewayConfig {
+    let settings = GatewayConfig::parse("listen = '127.0.0.1:0'\nstore.data = 'store'");
+    settings.with_cell("client.toml".as_ref())
 }
 
 /// A test client's HTTP connection, on which it sends raw bytes.
@@ -410,7 +428,7 @@ pub async fn plain() -> (Origin, HttpBed, Running) {
 pub async fn plain_with(settings: &str, policy: &str) -> (Origin, HttpBed, Running) {
     let origin = Origin::start(|_| Act::Answer(200)).await;
     let mut bed = HttpBed::before(origin.address).with(settings);
-    policy.clone_into(&mut bed.policy);
+    bed.more = format!("{policy}\n{}", bed.more);
     let gateway = bed.gateway().await;
     ready(&gateway).await;
     (origin, bed, gateway)

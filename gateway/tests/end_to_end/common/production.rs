@@ -3,6 +3,8 @@
 //! addresses and paths are replaced in the blocks. `chown` does nothing, and the test runs the
 //! `ExecStart` of each unit in place of systemd.
 
+mod servers;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -13,10 +15,12 @@ use std::time::{Duration, Instant};
 
 use lockd_testbed::manual::blocks;
 use lockd_testbed::process::Process;
-use lockd_testbed::{free_ports, postgres};
+use lockd_testbed::{Server, free_ports, postgres};
 use tempfile::TempDir;
 
-use super::PATIENCE;
+use super::{Database, PATIENCE};
+
+pub use self::servers::ORDERS;
 
 const FIRST_CELL: &str = include_str!("../../../../docs/operate/first-cell.md");
 const DATABASE: &str = include_str!("../../../../docs/operate/database.md");
@@ -71,16 +75,9 @@ const NETWORKS: [(&str, &str); 8] = [
 
 const GATEWAYS: [&str; 2] = ["gateway-1", "gateway-2"];
 
-/// Selects between the manual's alternative blocks, of which PostgreSQL's comes first.
-#[derive(Clone, Copy, PartialEq)]
-pub enum Kind {
-    Postgres,
-    Mysql,
-}
-
 /// The manual's machines, except those of the database.
 pub struct Site {
-    pub kind: Kind,
+    pub kind: Database,
     /// Whether the manual's addresses exist, and so are not replaced.
     has_network: bool,
     /// The port on 127.0.0.1 for each of the manual's addresses.
@@ -110,17 +107,26 @@ pub fn retry<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
 }
 
 impl Site {
-    /// Makes the manual's certificates, which the database servers need.
-    pub fn new(kind: Kind) -> Site {
-        Site::with_certificates(kind, false)
+    /// Sets up all machines on loopback, and asserts that the job and the application work. Returns
+    /// the primary and its replica too.
+    pub fn follow_pages(kind: Database) -> (Site, Server, Server) {
+        let mut site = Site::with_certificates(kind, false);
+        let (primary, replica) = site.start_pair();
+        site.set_up(primary.port(), replica.port());
+        site.assert_renewable();
+        site.assert_job_writes(&primary);
+        site.assert_fenced(&primary);
+        site.assert_application_writes();
+        (site, primary, replica)
     }
 
-    /// Like [`Site::new`], in a private network that has the manual's addresses.
-    pub fn on_test_hosts(kind: Kind) -> Site {
+    /// Begins the set-up in a private network that has the manual's addresses.
+    pub fn on_test_hosts(kind: Database) -> Site {
         Site::with_certificates(kind, true)
     }
 
-    fn with_certificates(kind: Kind, has_network: bool) -> Site {
+    /// Makes the manual's certificates, which the database servers need.
+    fn with_certificates(kind: Database, has_network: bool) -> Site {
         let site = Site {
             kind,
             has_network,
@@ -155,7 +161,7 @@ impl Site {
     }
 
     /// Follows the sections on the cell, the gateways and the job, for a database on these ports.
-    pub fn set_up(&mut self, primary: u16, replica: u16) {
+    fn set_up(&mut self, primary: u16, replica: u16) {
         let ports = free_ports(LISTENERS.len()).unwrap();
         self.ports.extend(LISTENERS.into_iter().zip(ports));
         self.ports.insert("10.0.1.1:5432", primary);
@@ -169,27 +175,30 @@ impl Site {
     }
 
     /// Asserts that the crontab's job writes through each gateway while the other one is down.
-    /// `writes` returns the number of updates of the orders 41, 42 and 43.
-    pub fn assert_job_writes(&mut self, writes: impl Fn(&Site) -> [u32; 3]) {
+    fn assert_job_writes(&mut self, server: &Server) {
         let [_, _, _, restart] = documented(GROW, "### The job", "sh");
         for machine in GATEWAYS {
             self.run(machine, restart);
             self.services.remove(machine).unwrap().stop();
-            let before = writes(self);
+            let before = self.writes(server);
             // Under one name, the second run would find its tick served.
             let job = cron_command().replacen("nightly", machine, 1);
             let job = format!("echo 'update orders set shipped = true' | {job}");
             self.run_job(&job).unwrap();
-            assert_eq!(writes(self), before.map(|it| it + 1), "without {machine}");
+            assert_eq!(
+                self.writes(server),
+                before.map(|it| it + 1),
+                "without {machine}"
+            );
             self.start_gateway(machine);
         }
     }
 
     /// Runs the manual's `gateway verify`, and confirms its verdict with real writes: only the
     /// holder's first one and the successor's take effect.
-    pub fn assert_fenced(&self, writes: impl Fn(&Site) -> [u32; 3]) {
+    pub fn assert_fenced(&self, server: &Server) {
         let [_, _, verify, _] = documented(GROW, "### The job", "sh");
-        let [holder, successor, late] = writes(self);
+        let [holder, successor, late] = self.writes(server);
         let said = self.run_job(verify).unwrap();
         for words in ["the old connection is", "cannot log in without a lock"] {
             assert_eq!(said.matches(words).count(), GATEWAYS.len(), "{said}");
@@ -199,7 +208,11 @@ impl Site {
 
         let admitted = self.admissions();
         let said = self.run_job(ACCIDENT).unwrap_err();
-        assert_eq!(writes(self), [holder + 1, successor + 1, late], "{said}");
+        assert_eq!(
+            self.writes(server),
+            [holder + 1, successor + 1, late],
+            "{said}"
+        );
         let [first, second] = self.admissions();
         assert!(first > admitted[0] && second > admitted[1], "{said}");
     }
@@ -217,7 +230,7 @@ impl Site {
     }
 
     /// Asserts that the certificates can be renewed from the files that remain in `cell`.
-    pub fn assert_renewable(&self) {
+    fn assert_renewable(&self) {
         let said = self.run("own", "lockd cert renew cell");
         for name in ["node-1", "node-2", "node-3", "gateway", "client"] {
             assert!(said.contains(name), "{said}");
@@ -225,7 +238,7 @@ impl Site {
     }
 
     /// Asserts that the application's user can write through the gateways without a lock.
-    pub fn assert_application_writes(&self) {
+    fn assert_application_writes(&self) {
         let script = "DATABASE_URL=${DATABASE_URL/nightly:job/app:app}
             ./nightly <<<'delete from orders where false'";
         self.run_job(script).unwrap();
@@ -383,17 +396,8 @@ impl Site {
     }
 
     pub fn choose<'a>(&self, postgres: &'a str, mysql: &'a str) -> &'a str {
-        match self.kind {
-            Kind::Postgres => postgres,
-            Kind::Mysql => mysql,
-        }
+        self.kind.choose(postgres, mysql)
     }
-}
-
-/// Parses a query's result of three numbers.
-pub fn counts(rows: &str) -> [u32; 3] {
-    let counts: Vec<_> = rows.lines().map(|it| it.parse().expect(rows)).collect();
-    counts.try_into().expect(rows)
 }
 
 /// Returns the commands that create a cell, set up a node, and check the cell.

@@ -1,21 +1,21 @@
 //! Redis fixtures: a private server with the fence, gateways in front of it, and a client that
 //! sends exactly the bytes it is told to.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use gateway::backend::redis::{Gateway, install};
 use gateway::config::{Config, RedisConfig, Upstream};
-use gateway::lock_service::StaticCell;
-use gateway::telemetry::findings::Severity;
+use gateway::telemetry::findings::{Finding, Severity};
 use lockd_testbed::Server;
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{Database, Fixture, GatewayConfig, Running, until, verifier, write_client_config};
+use super::{Database, Fixture, GatewayConfig, Running, until, verifier};
 
 /// How long a reply may take before a test fails.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -37,14 +37,28 @@ pub const REPLICATING: &[&str] = &[
 const BLOCKED_BY_PROVIDERS: &str = "ACL BGREWRITEAOF BGSAVE CLIENT CLUSTER COMMAND CONFIG DEBUG \
     LASTSAVE MIGRATE MODULE MONITOR OBJECT PSYNC REPLICAOF RESET SAVE SHUTDOWN SLAVEOF SYNC";
 
+/// The settings of a fence that uses watch keys.
+pub const IN_DATA: &str = "redis = { password = 'gateway', fence = 'data', app = [] }";
+
+/// A guard rule for the keys `invoice:*`, under the locks `invoices/%`.
+pub const INVOICES: &str = "[[guard]]\nkeys = 'invoice:*'\nlock = 'invoices/%'";
+
 /// A Redis test server with the keys `orders:*` (guarded by `orders/%`), `stock:*` (by `stock/%`),
 /// `item:{id}` and `item:{id}:*` (by `items/{id}`), and `free:*`, which need no ticket.
-pub struct RedisBed {
-    pub server: Server,
-    pub dir: TempDir,
-    pub cell: StaticCell,
-    /// Whether the configuration has `fence = "data"`, so that the fence uses watch keys.
-    pub is_in_data: bool,
+pub struct RedisBed(pub Fixture);
+
+impl Deref for RedisBed {
+    type Target = Fixture;
+
+    fn deref(&self) -> &Fixture {
+        &self.0
+    }
+}
+
+impl DerefMut for RedisBed {
+    fn deref_mut(&mut self) -> &mut Fixture {
+        &mut self.0
+    }
 }
 
 impl RedisBed {
@@ -90,10 +104,9 @@ impl RedisBed {
                 .then_some("+cluster|info"),
         );
         all.extend(settings);
-        RedisBed {
-            is_in_data: true,
-            ..RedisBed::bare(&all)
-        }
+        let mut bed = RedisBed::bare(&all);
+        bed.rules = IN_DATA.into();
+        bed
     }
 
     /// A fresh server without the fence and without an administrator.
@@ -104,14 +117,18 @@ impl RedisBed {
 
     /// Uses a server that the test has started, as it is.
     pub fn around(server: Server) -> RedisBed {
-        let bed = RedisBed {
-            server,
-            dir: tempfile::tempdir().unwrap(),
-            cell: StaticCell::default(),
-            is_in_data: false,
-        };
-        write_client_config(&bed.dir.path().join("client.toml"));
-        bed
+        RedisBed(Fixture::named(Database::Redis, Arc::new(server)))
+    }
+
+    /// Whether the fence uses watch keys.
+    pub fn is_in_data(&self) -> bool {
+        self.rules == IN_DATA
+    }
+
+    /// Kills the server, and starts it again with the same port and files.
+    pub fn crash_and_run(&mut self) {
+        self.own_server().crash();
+        self.own_server().run().unwrap();
     }
 
     /// Creates all users, as is needed after a restart of a server that does not persist them.
@@ -131,7 +148,7 @@ impl RedisBed {
 
     /// Installs the fence and its users. The administrator must exist.
     pub async fn make_users_as_root(&self) {
-        install::install(&self.redis(), ROOT).await.unwrap();
+        self.install(&self.settings()).await;
     }
 
     /// Makes this server a replica of another one, and waits for the synchronisation.
@@ -167,13 +184,25 @@ impl RedisBed {
         SocketAddr::from(([127, 0, 0, 1], self.server.port()))
     }
 
-    /// Returns the contents of `gateway.toml`.
-    pub fn settings(&self) -> GatewayConfig {
-        settings(&self.server.address(), self.is_in_data)
+    /// Returns the settings with the rule [`INVOICES`] before all others.
+    pub fn settings_with_invoices(&self) -> GatewayConfig {
+        with_first_rule(INVOICES, &self.settings())
+    }
+
+    /// Returns the settings with these keys, as TOML, in place of the application's.
+    pub fn settings_for_app(&self, keys: &str) -> GatewayConfig {
+        let settings = self.settings().without("redis.app");
+        settings.with(&format!("[[redis.app]]\n{keys}"))
+    }
+
+    /// Returns the settings with these keys, as TOML, in place of the server's host and port.
+    pub fn settings_for_servers(&self, keys: &str) -> GatewayConfig {
+        let settings = self.settings().without("redis.host").without("redis.port");
+        settings.with_server(keys)
     }
 
     pub fn config_text(&self) -> String {
-        let (own, app) = match self.is_in_data {
+        let (own, app) = match self.is_in_data() {
             true => ("password = \"gateway\"\nfence = \"data\"", ""),
             false => (
                 "password = \"gateway's\"",
@@ -193,32 +222,51 @@ impl RedisBed {
     }
 
     pub fn redis(&self) -> RedisConfig {
-        self.redis_of(&self.config_text())
+        self.redis_of(&self.settings())
     }
 
-    pub fn redis_of(&self, text: &str) -> RedisConfig {
-        match self.config_of(text).upstream {
+    pub fn redis_of(&self, settings: &impl Display) -> RedisConfig {
+        match self.config_of(settings).upstream {
             Upstream::Redis(redis) => redis,
             _ => panic!("not Redis"),
         }
     }
 
-    fn config_of(&self, text: &str) -> Config {
-        Config::parse(&self.dir.path().join("gateway.toml"), text).unwrap()
+    fn config_of(&self, settings: &impl Display) -> Config {
+        self.parse(&GatewayConfig::parse(&settings.to_string()))
     }
 
-    /// Starts a gateway inside the test's process.
+    /// Installs the fence with these settings, as the administrator, and returns the notes.
+    pub async fn install(&self, settings: &GatewayConfig) -> Vec<Finding> {
+        let config = self.redis_of(settings);
+        install::install(&config, ROOT).await.unwrap()
+    }
+
+    /// Starts a gateway inside the test's process. Unlike a fixture's gateway, it sweeps old marks.
     pub async fn gateway(&self) -> Running {
-        self.gateway_of(&self.config_text(), |_| {}).await
+        self.gateway_at(self.direct()).await
     }
 
-    pub async fn gateway_of(&self, text: &str, change: impl FnOnce(&mut Config)) -> Running {
-        run(Arc::new(self.make_gateway(text, change))).await
+    /// Starts a gateway that reaches the server through the forwarder at this address.
+    pub async fn gateway_at(&self, address: SocketAddr) -> Running {
+        self.gateway_of(&self.settings_at(address), |_| {}).await
+    }
+
+    pub async fn gateway_of(
+        &self,
+        settings: &impl Display,
+        change: impl FnOnce(&mut Config),
+    ) -> Running {
+        run(Arc::new(self.make_gateway(settings, change))).await
     }
 
     /// Builds a gateway without starting to serve.
-    pub fn make_gateway(&self, text: &str, change: impl FnOnce(&mut Config)) -> Gateway {
-        let mut config = self.config_of(text);
+    pub fn make_gateway(
+        &self,
+        settings: &impl Display,
+        change: impl FnOnce(&mut Config),
+    ) -> Gateway {
+        let mut config = self.config_of(settings);
         change(&mut config);
         let Upstream::Redis(redis) = &config.upstream else {
             panic!("not Redis")
@@ -228,9 +276,7 @@ impl RedisBed {
     }
 
     pub fn config_file(&self) -> PathBuf {
-        let file = self.dir.path().join("gateway.toml");
-        std::fs::write(&file, self.config_text()).unwrap();
-        file
+        self.settings().write(&self.dir)
     }
 
     /// Connects directly to the server as the administrator.
@@ -253,8 +299,7 @@ impl RedisBed {
 
 impl From<RedisBed> for Fixture {
     fn from(bed: RedisBed) -> Fixture {
-        assert!(!bed.is_in_data, "a fixture's fence is the access list");
-        Fixture::named(Database::Redis, Arc::new(bed.server))
+        bed.0
     }
 }
 
@@ -263,18 +308,23 @@ pub fn settings(address: &str, is_in_data: bool) -> GatewayConfig {
     let common = r#"
         listen = "127.0.0.1:0"
         cell.client_config = "client.toml"
-        redis = { user = "lockd-gateway", free = ["free:*"] }
+        redis.user = "lockd-gateway"
+        redis.password = "gateway's"
+        redis.free = ["free:*"]
+        redis.app = [{ name = "app", password = "app" }]
         guard = [
           { keys = "orders:*", lock = "orders/%" },
           { keys = "stock:*", lock = "stock/%" },
           { keys = ["item:{id}", "item:{id}:*"], lock = "items/{id}" },
         ]"#;
     let (host, port) = address.split_once(':').unwrap();
-    let settings = GatewayConfig::parse(common).with_server(match is_in_data {
-        true => "password = 'gateway'\nfence = 'data'",
-        false => "password = \"gateway's\"\napp = [{ name = 'app', password = 'app' }]",
-    });
+    let settings = GatewayConfig::parse(common).with(if is_in_data { IN_DATA } else { "" });
     settings.with_server(&format!("host = '{host}'\nport = {port}"))
+}
+
+/// Adds a guard rule at the front, which changes the positions of all other rules.
+pub fn with_first_rule(rule: &str, settings: &GatewayConfig) -> GatewayConfig {
+    GatewayConfig::parse(rule).with(&settings.to_string())
 }
 
 /// Adds a guard rule to a configuration: the keys `invoice:*` are covered by the locks

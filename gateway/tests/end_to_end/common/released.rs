@@ -18,22 +18,24 @@ impl Program {
         Program(env!("CARGO_BIN_EXE_gateway").into())
     }
 
+    /// Runs a command, and returns its exit code and all its output.
+    pub fn run(&self, arguments: &[&str], config: &Path) -> (Option<i32>, String) {
+        let mut command = Command::new(&self.0);
+        let output = command.args(arguments).arg("--config").arg(config).output();
+        let output = output.unwrap();
+        let said = String::from_utf8([output.stdout, output.stderr].concat());
+        (output.status.code(), said.unwrap())
+    }
+
     pub fn install(&self, config: &Path, admin_url: &str) {
-        let mut install = Command::new(&self.0);
-        install.args(["install", "--admin", admin_url, "--config"]);
-        let output = install.arg(config).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        let (code, said) = self.run(&["install", "--admin", admin_url], config);
+        assert_eq!(code, Some(0), "{said}");
     }
 
     /// Runs `gateway check`, which must find no problem.
     pub fn check(&self, config: &Path) {
-        let mut check = Command::new(&self.0);
-        let output = check
-            .args(["check", "--config"])
-            .arg(config)
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
+        let (code, said) = self.run(&["check"], config);
+        assert_eq!(code, Some(0), "{said}");
     }
 
     pub fn serve(&self, config: &Path) -> GatewayProcess {

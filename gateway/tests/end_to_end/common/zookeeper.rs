@@ -1,10 +1,12 @@
 //! A private ZooKeeper of one server, and holders of its locks: real Curator clients in one JVM.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use lockd_testbed::{Server, free_ports, zookeeper};
+
+use super::{GatewayConfig, GatewayProcess, start_gateway};
 
 /// Debian's jars of Curator and its logger. Their manifests name the other jars that they need.
 const CLASS_PATH: &str = "/usr/share/java/curator-recipes.jar:/usr/share/java/slf4j-simple.jar";
@@ -87,15 +89,15 @@ impl Zookeeper {
         self.secure_port
     }
 
-    /// Rewrites a gateway's configuration to use this ZooKeeper instead of a cell.
-    pub fn in_place_of_cell(&self, config: &str) -> String {
-        let section = format!(
-            "[locks]\nservice = \"zookeeper\"\nendpoints = [\"{}\"]\n",
-            self.address()
-        );
-        let cell = "[cell]\nclient_config = \"client.toml\"\n";
-        assert!(config.contains(cell), "{config}");
-        config.replace(cell, &section)
+    /// Changes a gateway's configuration to use this ZooKeeper instead of a cell.
+    pub fn in_place_of_cell(&self, settings: GatewayConfig) -> GatewayConfig {
+        let settings = settings.without("cell").set("locks.service", "zookeeper");
+        settings.set("locks.endpoints", vec![self.address()])
+    }
+
+    /// Starts a gateway process whose locks are in this ZooKeeper.
+    pub fn serve(&self, settings: GatewayConfig, dir: impl AsRef<Path>) -> GatewayProcess {
+        start_gateway(&self.in_place_of_cell(settings).write(dir))
     }
 
     /// Has a new client wait for a lock.

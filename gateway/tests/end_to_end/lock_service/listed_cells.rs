@@ -1,45 +1,33 @@
 //! A SQL fence lists the cells that have used it, and the commands name another cell.
 
 use std::fs::{self, File};
-use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
 
-use crate::common::mysql::{self, MysqlBed};
-use crate::common::{Bed, run_gateway, start_gateway, start_server, start_with, until};
+use crate::common::{Database, Fixture, start_gateway, start_with, until};
+use crate::scenarios::commands::expect_gateway;
 
 const NOTE: &str = "another cell has used this fence";
 
 #[tokio::test]
 async fn another_cell_is_named_and_can_be_forgotten_in_postgres() {
-    let bed = Bed::on(Arc::new(start_server())).await;
-    let admit = async |gateway| drop(bed.holder(gateway, &[("orders/1", 5)]).await);
-    let administer = async |sql: &str| bed.admin().await.batch_execute(sql).await.unwrap();
-    let url = bed.server.url("postgres", &bed.database);
-    name_and_forget(bed.dir.path(), &bed.config_text(), &url, admit, administer).await;
+    name_and_forget(Database::Postgres).await;
 }
 
 #[tokio::test]
 async fn another_cell_is_named_and_can_be_forgotten_in_mysql() {
-    let bed = MysqlBed::alone().await;
-    let admit = async |gateway| drop(bed.holder(gateway, &[("orders/1", 5)]).await);
-    let administer = async |sql: &str| mysql::run_all(&mut bed.admin().await, &[sql]).await;
-    let url = bed.server.url("root", "mysql");
-    name_and_forget(bed.dir.path(), &bed.config_text(), &url, admit, administer).await;
+    name_and_forget(Database::Mysql).await;
 }
 
-async fn name_and_forget(
-    dir: &Path,
-    config: &str,
-    admin_url: &str,
-    admit: impl AsyncFn(SocketAddr),
-    administer: impl AsyncFn(&str),
-) {
+async fn name_and_forget(kind: Database) {
+    let bed = Fixture::alone(kind).await;
+    let (dir, admin_url) = (bed.dir.path(), &bed.admin_url());
+    let admit = async |gateway| drop(bed.holder(gateway, &[("orders/1", 5)]).await);
     let configure = |name: &str, client: String| {
         let (file, client_file) = (dir.join(name), format!("{name}.toml"));
         fs::write(dir.join(&client_file), client).unwrap();
-        fs::write(&file, config.replace("client.toml", &client_file)).unwrap();
+        let settings = bed.settings().with_cell(client_file.as_ref());
+        fs::write(&file, settings.to_string()).unwrap();
         file
     };
     let client = fs::read_to_string(dir.join("client.toml")).unwrap();
@@ -49,11 +37,7 @@ async fn name_and_forget(
     let both = configure("both", format!("{client}{prefix}"));
     let home = configure("home", client.clone());
     let staging = configure("staging", client.replace(home_id, &"c".repeat(32)));
-    let output = |arguments: &[&str], file: &Path| {
-        let (code, said) = run_gateway(arguments, file);
-        assert_eq!(code, Some(0), "{said}");
-        said
-    };
+    let output = |arguments: &[&str], file: &Path| expect_gateway(arguments, file, 0, "");
 
     // A gateway that admits nobody records nothing.
     let (_idle, gateway) = (start_gateway(&staging), start_gateway(&both));
@@ -62,11 +46,8 @@ async fn name_and_forget(
     until(async || output(&["check"], &home).contains(&billing_id)).await;
     assert!(!output(&["check"], &both).contains(NOTE));
     drop(gateway);
-    let said = output(&["install", "--admin", admin_url], &staging);
-    assert!(
-        said.contains(&format!("{NOTE}: {home_id}, {billing_id}.")),
-        "{said}"
-    );
+    let both_cells = format!("{NOTE}: {home_id}, {billing_id}.");
+    expect_gateway(&["install", "--admin", admin_url], &staging, 0, &both_cells);
 
     let (mut serve, log) = (Command::new(env!("CARGO_BIN_EXE_gateway")), dir.join("log"));
     serve.args(["serve", "--config"]).arg(&home);
@@ -76,7 +57,8 @@ async fn name_and_forget(
     admit(gateway.address).await;
 
     let said = output(&["check"], &home);
-    administer(said.lines().find(|it| it.contains("forget_cell")).unwrap()).await;
+    bed.sql(said.lines().find(|it| it.contains("forget_cell")).unwrap())
+        .await;
     assert!(!output(&["check"], &home).contains(NOTE));
     assert!(output(&["check"], &staging).contains(&format!("{NOTE}: {home_id}.")));
 

@@ -2,8 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::common::mysql::{self, MysqlBed};
-use crate::common::{Bed, login, refused, try_connect};
+use crate::common::{Fixture, GatewayConfig, login};
 
 /// A lock service in which one lock has a holder and a waiter.
 pub(super) trait Queue {
@@ -14,34 +13,21 @@ pub(super) trait Queue {
     fn stop(&mut self);
 }
 
-/// An SQL server behind a gateway.
-pub(super) trait Database {
-    type Connection;
-
-    /// Logs in, or returns the refusal's code.
-    async fn log_in(&self, user: &str, gateway: SocketAddr) -> Result<Self::Connection, String>;
-    async fn succeeds(connection: &mut Self::Connection, sql: &str) -> bool;
-    async fn written(&self) -> String;
+/// Returns settings that let the application's user log in under a lock, despite their guard rules.
+pub(super) fn with_fenced_user(bed: &Fixture) -> GatewayConfig {
+    bed.settings().with_server("fenced_users = ['app']")
 }
 
-/// Lets the application's user log in under a lock, although the configuration has guard rules.
-pub(super) fn with_fenced_user(config: &str) -> String {
-    config.replacen("\nurl =", "\nfenced_users = [\"app\"]\nurl =", 1)
-}
-
-/// Checks that only the holder of `lock` logs in, and that its successor ends its connection.
-pub(super) async fn only_the_holder_logs_in<D: Database>(
-    database: &D,
+/// Checks that only the holder of `orders/1` logs in, and that its successor ends its connection.
+pub(super) async fn only_the_holder_logs_in(
+    bed: &Fixture,
     gateway: SocketAddr,
-    lock: &str,
     mut queue: impl Queue,
 ) {
-    let log_in = async |lock: &str, token| {
-        database
-            .log_in(&login(&[(lock, token)], "app"), gateway)
-            .await
-    };
-    let refusal = async |lock: &str, token| log_in(lock, token).await.err();
+    let lock = &bed.lock("orders/1");
+    let log_in =
+        async |lock: &str, token| bed.log_in(&login(&[(lock, token)], "app"), gateway).await;
+    let refusal = async |lock: &str, token| log_in(lock, token).await.err().expect(lock).code;
     let write = |value: &str| format!("update orders set v = '{value}' where id = 1");
     let [first, next, other] = queue.tokens();
     let mut old = log_in(lock, first).await.unwrap();
@@ -52,58 +38,20 @@ pub(super) async fn only_the_holder_logs_in<D: Database>(
         (lock, next + 1000),
         (&unused, first),
     ] {
-        assert_eq!(
-            refusal(lock, token).await.as_deref(),
-            Some("FN001"),
-            "{lock} {token}"
-        );
+        assert_eq!(refusal(lock, token).await, "FN001", "{lock} {token}");
     }
     // The refused logins, some with higher tokens, have not shut the holder out.
-    assert!(D::succeeds(&mut old, &write("old")).await);
+    old.run(&write("old")).await;
 
     queue.hand_over();
     // Only the lock service knows of the loss so far.
-    assert_eq!(refusal(lock, first).await.as_deref(), Some("FN001"));
+    assert_eq!(refusal(lock, first).await, "FN001");
     let mut new = log_in(lock, next).await.unwrap();
-    assert!(!D::succeeds(&mut old, &write("late")).await);
-    assert_eq!(database.written().await, "old");
+    old.refusal(&write("late")).await;
+    assert_eq!(bed.value("orders").await, "old");
 
     queue.stop();
-    assert_eq!(refusal(lock, next).await.as_deref(), Some("FN004"));
-    assert!(D::succeeds(&mut new, &write("new")).await);
-    assert_eq!(database.written().await, "new");
-}
-
-impl Database for Bed {
-    type Connection = tokio_postgres::Client;
-
-    async fn log_in(&self, user: &str, gateway: SocketAddr) -> Result<Self::Connection, String> {
-        let connected = try_connect(&self.url(user, gateway)).await;
-        connected.map_err(|error| refused::<()>(Err(error)).0)
-    }
-
-    async fn succeeds(connection: &mut Self::Connection, sql: &str) -> bool {
-        connection.batch_execute(sql).await.is_ok()
-    }
-
-    async fn written(&self) -> String {
-        self.value("orders").await
-    }
-}
-
-impl Database for MysqlBed {
-    type Connection = mysql_async::Conn;
-
-    async fn log_in(&self, user: &str, gateway: SocketAddr) -> Result<Self::Connection, String> {
-        let connected = mysql::try_connect(&self.url(user, gateway)).await;
-        connected.map_err(|error| mysql::refused::<()>(Err(error)).0)
-    }
-
-    async fn succeeds(connection: &mut Self::Connection, sql: &str) -> bool {
-        mysql::run(connection, sql).await.is_ok()
-    }
-
-    async fn written(&self) -> String {
-        self.value("orders").await
-    }
+    assert_eq!(refusal(lock, next).await, "FN004");
+    new.run(&write("new")).await;
+    assert_eq!(bed.value("orders").await, "new");
 }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use gateway::config::{Config, LockService};
 use gateway::lock_service::{Cell as _, LockdCell};
-use gateway::process;
 use lockd::backup::Backup;
 use lockd::dev::DevCell;
 use lockd::restore::{RestoreOptions, restore};
@@ -13,8 +11,8 @@ use lockd_client::{AcquireError, Client, LockGuard, Wait};
 use lockd_protocol::types::{LockName, Millis};
 use lockd_testbed::cell::in_process;
 
-use crate::common::presenting::connect_to_postgres;
-use crate::common::{Bed, in_time, refused};
+use crate::common::{Connection, Database, Fixture, in_time};
+use crate::lock_service::cell::{bind, client_of};
 
 async fn acquire(client: &Client, lock: &str) -> LockGuard {
     in_time(async {
@@ -35,11 +33,9 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
     let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| dir.path().join(name);
     let cell = in_process(Some(place("cell"))).unwrap();
-    let bed = Bed::new().await;
-    let mut config: Config = bed.config();
-    config.locks = LockService::Lockd(cell.gateway_config());
-    let (address, serving) = process::bind(&config).await.unwrap();
-    let serving = tokio::spawn(serving);
+    let bed = Fixture::new(Database::Postgres).await;
+    let settings = bed.settings().with_cell(&cell.gateway_config());
+    let gateway = bind(&settings.write(&bed.dir)).await;
     let client = Client::builder().config_file(cell.client_config()).unwrap();
     let client = client.ttl(Duration::from_secs(6)).connect().await.unwrap();
     acquire(&client, "orders/1").await.release().await.unwrap();
@@ -48,10 +44,10 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
     Backup::take(&node, Some(&place("cell")), &place("backup")).unwrap();
     // This lock is granted after the backup was taken, so the backup does not contain it.
     let late = acquire(&client, "orders/1").await;
-    let (url, late_ticket) = (bed.url("app", &address), late.tickets());
-    let app = connect_to_postgres(&url, &late_ticket).await.unwrap();
+    let (url, late_ticket) = (bed.url("app", gateway.address), late.tickets());
+    let mut app = Connection::open_under(&url, &late_ticket).await.unwrap();
     let write = "update orders set v = 'written' where id = 1";
-    app.batch_execute(write).await.unwrap();
+    app.run(write).await;
 
     drop(cell);
     for node in 1..=3 {
@@ -66,19 +62,12 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
 
     let new = acquire(&client, "orders/1").await;
     assert!(new.token() > late.token());
-    let successor = connect_to_postgres(&url, &new.tickets()).await.unwrap();
-    successor.batch_execute(write).await.unwrap();
-    assert!(
-        app.batch_execute("update orders set v = 'late'")
-            .await
-            .is_err()
-    );
+    let mut successor = Connection::open_under(&url, &new.tickets()).await.unwrap();
+    successor.run(write).await;
+    app.refusal("update orders set v = 'late'").await;
     assert_eq!(bed.value("orders").await, "written");
-    assert_eq!(
-        refused(connect_to_postgres(&url, &late_ticket).await).0,
-        "FN001"
-    );
-    serving.abort();
+    let again = Connection::open_under(&url, &late_ticket).await;
+    assert_eq!(again.err().unwrap().code, "FN001");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,8 +103,7 @@ async fn a_restored_cell_does_not_vouch_for_a_lost_holder() {
     let restored = restore(&backup, &place("new"), &options).unwrap();
     let _cell = DevCell::run(restored.layout).unwrap();
 
-    let observer = Client::builder().config_file(&config).unwrap();
-    let observer = observer.connect().await.unwrap();
+    let observer = client_of(&config).await;
     let detail = observer.who(&lock).await.unwrap().unwrap();
     assert_eq!(detail.holders[0].token, held.token());
     assert!(!vouches().await);

@@ -5,24 +5,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use gateway::config::Config;
 use gateway::fence::set::VerifiedTicket;
 use gateway::lock_service::{Cell, LockdCell};
-use gateway::process;
 use lockd::dev::DevCell;
-use lockd_client::{Client, ClientConfig, LockGuard, Wait};
+use lockd_client::{ClientConfig, LockGuard};
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
 use lockd_protocol::types::LockName;
 use lockd_testbed::cell::in_process;
 use lockd_testbed::process::Process;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+
+use crate::common::http::{call, store_settings};
+use crate::lock_service::cell;
+use crate::lock_service::cell::{bind, client_of};
 
 async fn acquire(config: &Path, lock: &str) -> LockGuard {
-    let client = Client::builder().config_file(config).unwrap();
-    let client = client.connect().await.unwrap();
-    client.lock(lock).wait(Wait::Try).acquire().await.unwrap()
+    cell::acquire(&client_of(config).await, lock).await
 }
 
 /// Changes a client configuration so that lock names that begin with `billing/` belong to the other
@@ -35,26 +33,8 @@ fn give(config: &Path, other: &Path) {
 
 /// Writes the configuration of a gateway with an embedded store.
 fn configure(dir: &Path, home: &DevCell) -> PathBuf {
-    let file = dir.join("gateway.toml");
-    let text = format!(
-        "listen = \"127.0.0.1:0\"\n[store]\ndata = \"store\"\n[cell]\nclient_config = {:?}\n",
-        home.gateway_config()
-    );
-    fs::write(&file, text).unwrap();
-    file
-}
-
-async fn put(address: &str, key: &str, holder: &LockGuard) -> String {
-    let request = format!(
-        "PUT /kv/{key} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: 2\r\n\
-         Fencing-Token: {}\r\n\r\nhi",
-        holder.ticket().unwrap()
-    );
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let settings = store_settings().with_cell(&home.gateway_config());
+    settings.write(dir)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,25 +42,22 @@ async fn a_ticket_must_come_from_its_locks_cell() {
     let (home, billing) = (in_process(None).unwrap(), in_process(None).unwrap());
     give(&home.gateway_config(), &billing.gateway_config());
     let dir = tempfile::tempdir().unwrap();
-    let file = configure(dir.path(), &home);
-    let config = Config::load(&file).unwrap();
-    let (address, serving) = process::bind(&config).await.unwrap();
-    let serving = tokio::spawn(serving);
-    let address = address.to_string();
+    let gateway = bind(&configure(dir.path(), &home)).await;
+    let put = async |holder: &LockGuard| {
+        let path = format!("/kv/{}", holder.name().as_str());
+        call(gateway.address, "PUT", &path, Some(&holder.tickets()), "hi").await
+    };
 
     // This client knows only the first cell, so it gets a lock there that is also held in the
     // second cell.
     let stray = acquire(&home.client_config(), "billing/1").await;
     let holder = acquire(&billing.client_config(), "billing/1").await;
-    let refused = put(&address, "billing/1", &stray).await;
+    let refused = put(&stray).await.body;
     assert!(refused.contains("FN003"), "{refused}");
     assert!(refused.contains("client.toml"), "{refused}");
-    let written = put(&address, "billing/1", &holder).await;
-    assert!(written.starts_with("HTTP/1.1 204"), "{written}");
+    assert_eq!(put(&holder).await.status, 204);
     let order = acquire(&home.client_config(), "orders/1").await;
-    let written = put(&address, "orders/1", &order).await;
-    assert!(written.starts_with("HTTP/1.1 204"), "{written}");
-    serving.abort();
+    assert_eq!(put(&order).await.status, 204);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,8 +104,7 @@ async fn limited_gateway_tells_held_ended_and_foreign_permits_apart() {
         cells.confirm_claim(&VerifiedTicket { lock, token }).await
     };
 
-    let client = Client::builder().config_file(config).unwrap();
-    let workers = client.connect().await.unwrap().semaphore("billing/w", 2);
+    let workers = client_of(&config).await.semaphore("billing/w", 2);
     let permit = workers.acquire().acquire().await.unwrap();
     let token = permit.token();
     confirm("billing/w#0", token).await.unwrap();

@@ -1,10 +1,9 @@
 //! Applications that write through a gateway under the tickets of etcd or ZooKeeper.
 
-use mysql_async::Conn;
-use tokio_postgres::Client;
+use std::net::SocketAddr;
 
-use crate::common::presenting::connect_to_postgres;
-use crate::common::{connect, mysql, redis, refused};
+use crate::common::http::call;
+use crate::common::{Connection, Database, Failure, Fixture};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 const COUNT: &str = "select n from orders where id = 1";
@@ -12,16 +11,69 @@ const COUNT: &str = "select n from orders where id = 1";
 /// The result of a statement. A refusal has a code and a message.
 pub(crate) type Outcome = Result<(), String>;
 
-/// An application's connection through a gateway.
-pub(crate) trait Writer {
-    /// Presents a ticket for all later writes. In SQL, that takes a new connection, which replaces
-    /// the previous one unless the ticket is refused.
-    async fn show(&mut self, ticket: &str) -> Outcome;
-    async fn write(&mut self) -> Outcome;
+/// An application behind a gateway.
+pub(crate) enum Writer {
+    Database {
+        url: String,
+        connection: Connection,
+    },
+    /// A client that presents its ticket with each request.
+    Http {
+        gateway: SocketAddr,
+        ticket: String,
+    },
+}
+
+impl Writer {
+    /// Connects to a database without a ticket.
+    pub(crate) async fn connect(bed: &Fixture, gateway: SocketAddr) -> Writer {
+        let (url, connection) = (bed.url("app", gateway), bed.app(gateway).await);
+        Writer::Database { url, connection }
+    }
+
+    pub(crate) fn over_http(gateway: SocketAddr) -> Writer {
+        let ticket = String::new();
+        Writer::Http { gateway, ticket }
+    }
+
+    /// Presents a ticket for all later writes. In SQL, that takes a new connection. A refusal
+    /// leaves the previous connection and ticket in use.
+    pub(crate) async fn show(&mut self, new: &str) -> Outcome {
+        match self {
+            Writer::Database { url, connection } => match connection.database() {
+                Database::Redis => run(connection, &Database::Redis.present(new)).await?,
+                _ => *connection = Connection::open_under(url, new).await.map_err(describe)?,
+            },
+            Writer::Http { gateway, ticket } => {
+                request(*gateway, "GET", new).await?;
+                new.clone_into(ticket);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn write(&mut self) -> Outcome {
+        match self {
+            Writer::Database { connection, .. } => match connection.database() {
+                Database::Redis => run(connection, "SET orders:1 v").await,
+                _ => run(connection, WRITE).await,
+            },
+            Writer::Http { gateway, ticket } => request(*gateway, "PUT", ticket).await,
+        }
+    }
 
     /// Checks that a write has no effect, because the lock's next holder has been admitted.
-    async fn assert_shut_out(&mut self) {
-        assert_refused(self.write().await, "FN001", "");
+    pub(crate) async fn assert_shut_out(&mut self) {
+        match self {
+            // In SQL, the connection may have been ended.
+            Writer::Database { url, connection } if connection.database() != Database::Redis => {
+                let mut reader = Connection::open(url).await.unwrap();
+                let before = reader.number(COUNT).await;
+                connection.refusal(WRITE).await;
+                assert_eq!(reader.number(COUNT).await, before);
+            }
+            _ => assert_refused(self.write().await, "FN001", ""),
+        }
     }
 }
 
@@ -35,11 +87,7 @@ pub(crate) fn assert_refused(outcome: Outcome, code: &str, words: &str) {
 }
 
 /// Checks that a restarted gateway and server refuse the stale ticket and admit the current one.
-pub(crate) async fn knows_no_less<W: Writer>(
-    stale: &str,
-    current: &str,
-    connect: impl AsyncFn() -> W,
-) {
+pub(crate) async fn knows_no_less(stale: &str, current: &str, connect: impl AsyncFn() -> Writer) {
     let mut late = connect().await;
     assert_refused(late.show(stale).await, "FN001", "");
     assert!(late.write().await.is_err());
@@ -48,103 +96,23 @@ pub(crate) async fn knows_no_less<W: Writer>(
     holder.write().await.unwrap();
 }
 
-pub(crate) struct Postgres {
-    url: String,
-    client: Client,
+async fn run(connection: &mut Connection, command: &str) -> Outcome {
+    connection
+        .try_run(command)
+        .await
+        .map(drop)
+        .map_err(describe)
 }
 
-impl Postgres {
-    /// Connects without a ticket.
-    pub(crate) async fn connect(url: String) -> Postgres {
-        let client = connect(&url).await;
-        Postgres { url, client }
-    }
-
-    fn describe(error: tokio_postgres::Error) -> String {
-        let (code, message) = refused::<()>(Err(error));
-        format!("{code} {message}")
-    }
+fn describe(failure: Failure) -> String {
+    assert!(!failure.code.is_empty(), "not a refusal: {failure}");
+    failure.into()
 }
 
-impl Writer for Postgres {
-    async fn show(&mut self, ticket: &str) -> Outcome {
-        let connected = connect_to_postgres(&self.url, ticket).await;
-        self.client = connected.map_err(Postgres::describe)?;
-        Ok(())
-    }
-
-    async fn write(&mut self) -> Outcome {
-        self.client
-            .batch_execute(WRITE)
-            .await
-            .map_err(Postgres::describe)
-    }
-
-    async fn assert_shut_out(&mut self) {
-        let reader = connect(&self.url).await;
-        let count = async || reader.query_one(COUNT, &[]).await.unwrap().get::<_, i32>(0);
-        let before = count().await;
-        assert!(self.client.batch_execute(WRITE).await.is_err());
-        assert_eq!(count().await, before);
-    }
-}
-
-pub(crate) struct Mariadb {
-    url: String,
-    conn: Conn,
-}
-
-impl Mariadb {
-    /// Connects without a ticket.
-    pub(crate) async fn connect(url: String) -> Mariadb {
-        let conn = mysql::connect(&url).await;
-        Mariadb { url, conn }
-    }
-
-    fn describe(error: mysql_async::Error) -> String {
-        let (code, message) = mysql::refused::<()>(Err(error));
-        format!("{code} {message}")
-    }
-}
-
-impl Writer for Mariadb {
-    async fn show(&mut self, ticket: &str) -> Outcome {
-        let connected = mysql::try_connect_with_tickets(&self.url, ticket).await;
-        self.conn = connected.map_err(Mariadb::describe)?;
-        Ok(())
-    }
-
-    async fn write(&mut self) -> Outcome {
-        mysql::run(&mut self.conn, WRITE)
-            .await
-            .map_err(Mariadb::describe)
-    }
-
-    async fn assert_shut_out(&mut self) {
-        let mut reader = mysql::connect(&self.url).await;
-        let before = mysql::number(&mut reader, COUNT).await;
-        assert!(mysql::run(&mut self.conn, WRITE).await.is_err());
-        assert_eq!(mysql::number(&mut reader, COUNT).await, before);
-    }
-}
-
-pub(crate) struct Redis(pub(crate) redis::Client);
-
-impl Redis {
-    async fn run(&mut self, words: &[&str]) -> Outcome {
-        match self.0.ask(words).await {
-            said if said == "+OK" => Ok(()),
-            said => Err(said),
-        }
-    }
-}
-
-impl Writer for Redis {
-    async fn show(&mut self, ticket: &str) -> Outcome {
-        self.run(&["FENCE", "TICKET", ticket]).await
-    }
-
-    async fn write(&mut self) -> Outcome {
-        self.run(&["SET", "orders:1", "v"]).await
+async fn request(gateway: SocketAddr, method: &str, ticket: &str) -> Outcome {
+    let reply = call(gateway, method, "/orders/1", Some(ticket), "v").await;
+    match reply.status {
+        200..300 => Ok(()),
+        status => Err(format!("{status} {}", reply.body)),
     }
 }

@@ -2,33 +2,25 @@
 //! `etcd` tests cover confirmed tickets on the other kinds of server.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use gateway::config::{Config, LockService, TlsFiles};
 use gateway::lock_service::{Cell as _, ZookeeperCell};
 use lockd_protocol::types::{LockName, Token};
 
-use crate::common::until;
+use crate::common::http::store_settings;
 use crate::common::zookeeper::{Holder, Zookeeper};
-use crate::common::{Bed, GatewayProcess, certificate, start_gateway, start_server};
+use crate::common::{Database, Fixture, certificate, start_gateway, until};
 use crate::lock_service::logins::{Queue, only_the_holder_logs_in, with_fenced_user};
-use crate::lock_service::writers::{Postgres, Writer as _, assert_refused, knows_no_less};
+use crate::lock_service::writers::{Writer, assert_refused, knows_no_less};
 
 const LOCK: &str = "orders/1";
-
-/// A gateway in a process of its own, with this ZooKeeper in place of a cell.
-pub(crate) fn serve(zookeeper: &Zookeeper, bed: &Bed) -> GatewayProcess {
-    let file = bed.dir.path().join("zookeeper.toml");
-    std::fs::write(&file, zookeeper.in_place_of_cell(&bed.config_text())).unwrap();
-    start_gateway(&file)
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
     let mut zookeeper = Zookeeper::start();
-    let bed = Bed::on(Arc::new(start_server())).await;
-    let gateway = serve(&zookeeper, &bed);
-    let client = async || Postgres::connect(bed.url("app", gateway.address)).await;
+    let mut bed = Fixture::alone(Database::Postgres).await;
+    let gateway = zookeeper.serve(bed.settings(), &bed.dir);
+    let client = async || Writer::connect(&bed, gateway.address).await;
     let first = zookeeper.lock("first", LOCK);
     zookeeper.want("next", LOCK);
     until(async || zookeeper.queue(LOCK).len() == 2).await;
@@ -79,11 +71,10 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
 
     // If the database may have forgotten its marks, the gateway asks ZooKeeper for the holder.
     drop(gateway);
-    let mut bed = bed;
     bed.own_server().crash();
     bed.own_server().run().unwrap();
-    let gateway = serve(&zookeeper, &bed);
-    let client = async || Postgres::connect(bed.url("app", gateway.address)).await;
+    let gateway = zookeeper.serve(bed.settings(), &bed.dir);
+    let client = async || Writer::connect(&bed, gateway.address).await;
     knows_no_less(&first.ticket, &next.ticket, client).await;
 }
 
@@ -111,11 +102,8 @@ impl Queue for Contest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_holder_of_a_lock_in_zookeeper_logs_in() {
-    let (mut zookeeper, bed) = (Zookeeper::start(), Bed::new().await);
-    let file = bed.dir.path().join("zookeeper.toml");
-    let config = zookeeper.in_place_of_cell(&with_fenced_user(&bed.config_text()));
-    std::fs::write(&file, config).unwrap();
-    let gateway = start_gateway(&file);
+    let (mut zookeeper, bed) = (Zookeeper::start(), Fixture::new(Database::Postgres).await);
+    let gateway = zookeeper.serve(with_fenced_user(&bed), &bed.dir);
     let first = zookeeper.lock("first", LOCK);
     zookeeper.want("next", LOCK);
     until(async || zookeeper.queue(LOCK).len() == 2).await;
@@ -131,15 +119,13 @@ async fn only_the_holder_of_a_lock_in_zookeeper_logs_in() {
         first,
         tokens,
     };
-    only_the_holder_logs_in(&bed, gateway.address, LOCK, contest).await;
+    only_the_holder_logs_in(&bed, gateway.address, contest).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hold_lasts_as_long_as_its_zookeeper_session() {
     let mut zookeeper = Zookeeper::start();
-    let text = "listen = \"127.0.0.1:0\"\n[store]\ndata = \"store\"\n\
-                [cell]\nclient_config = \"client.toml\"\n";
-    let config = zookeeper.in_place_of_cell(text);
+    let config = zookeeper.in_place_of_cell(store_settings()).to_string();
     let config = Config::parse(Path::new("zookeeper.toml"), &config).unwrap();
     let LockService::Zookeeper(config) = &config.locks else {
         panic!("not ZooKeeper")
@@ -188,7 +174,7 @@ async fn a_hold_lasts_as_long_as_its_zookeeper_session() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zookeeper_works_with_tls_login_and_a_dead_server() {
-    let bed = Bed::new().await;
+    let bed = Fixture::new(Database::Postgres).await;
     let dir = bed.dir.path();
     let TlsFiles { certificate, key } = certificate(dir);
     let both = dir.join("both.pem");
@@ -202,18 +188,16 @@ async fn zookeeper_works_with_tls_login_and_a_dead_server() {
         certificate.display()
     );
     let mut zookeeper = Zookeeper::start_with(&settings, Some("gateway:secret"));
-    let secure = format!("localhost:1\", \"localhost:{}", zookeeper.secure_port());
-    let config = zookeeper.in_place_of_cell(&bed.config_text());
-    let config = config.replace(&zookeeper.address(), &secure)
-        + &format!(
-            "ca = {certificate:?}\ncertificate = {certificate:?}\nkey = {key:?}\n\
-             user = \"gateway\"\npassword_file = \"password\"\n"
-        );
-    let (file, password) = (dir.join("tls.toml"), dir.join("password"));
-    std::fs::write(&file, &config).unwrap();
+    let dead = lockd_testbed::free_address().unwrap().port();
+    let settings = zookeeper.in_place_of_cell(bed.settings()).with(&format!(
+        "[locks]\nendpoints = ['localhost:{dead}', 'localhost:{}']\nca = 'cert.pem'\n\
+         certificate = 'cert.pem'\nkey = 'key.pem'\nuser = 'gateway'\npassword_file = 'password'",
+        zookeeper.secure_port()
+    ));
+    let password = dir.join("password");
     std::fs::write(&password, "wrong").unwrap();
-    let gateway = start_gateway(&file);
-    let mut app = Postgres::connect(bed.url("app", gateway.address)).await;
+    let gateway = start_gateway(&settings.write(dir));
+    let mut app = Writer::connect(&bed, gateway.address).await;
     let holder = zookeeper.lock("holder", LOCK);
     // A server that has just started may take longer for a handshake than a gateway waits.
     until(async || {

@@ -7,18 +7,15 @@ use std::process::{Command, Stdio};
 use lockd_testbed::manual::blocks;
 
 use crate::common::zookeeper::Zookeeper;
-use crate::common::{Bed, login};
-use crate::lock_service::writers::{Postgres, Writer as _, assert_refused};
-use crate::lock_service::zookeeper::serve;
+use crate::common::{Database, Fixture, login};
+use crate::lock_service::writers::{Writer, assert_refused};
+use crate::scenarios::commands::succeed;
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/zookeeper.md");
 
 /// Returns the guide's only code block in this language under a heading.
 fn documented(heading: &str, language: &str) -> &'static str {
-    let blocks = blocks(GUIDE, heading, language);
-    let [block] = &blocks[..] else {
-        panic!("{blocks:?}")
-    };
+    let [block] = blocks(GUIDE, heading, language).try_into().expect(heading);
     block
 }
 
@@ -37,8 +34,8 @@ fn the_guides_user_name_is_a_login() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn python_in_the_guide_builds_a_valid_ticket() {
-    let (zookeeper, bed) = (Zookeeper::start(), Bed::new().await);
-    let gateway = serve(&zookeeper, &bed);
+    let (zookeeper, bed) = (Zookeeper::start(), Fixture::new(Database::Postgres).await);
+    let gateway = zookeeper.serve(bed.settings(), &bed.dir);
     // The lock's node has an unrelated child with a lower number than the holder's. kazoo accepts
     // a path that is not normalised.
     let program = format!(
@@ -58,7 +55,7 @@ async fn python_in_the_guide_builds_a_valid_ticket() {
     let mut ticket = String::new();
     let said = holder.stdout.take().unwrap();
     BufReader::new(said).read_line(&mut ticket).unwrap();
-    let mut app = Postgres::connect(bed.url("app", gateway.address)).await;
+    let mut app = Writer::connect(&bed, gateway.address).await;
     let presented = app.show(ticket.trim()).await;
     holder.kill().unwrap();
     holder.wait().unwrap();
@@ -78,13 +75,13 @@ async fn python_in_the_guide_builds_a_valid_ticket() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guides_remedy_repairs_a_rolled_back_ensemble() {
-    let (mut zookeeper, bed) = (Zookeeper::start(), Bed::new().await);
+    let (mut zookeeper, bed) = (Zookeeper::start(), Fixture::new(Database::Postgres).await);
     // A restart raises ZooKeeper's leader epoch, as if there had been other leaders since the
     // backup.
     zookeeper.stop();
     zookeeper.run();
-    let gateway = serve(&zookeeper, &bed);
-    let mut app = Postgres::connect(bed.url("app", gateway.address)).await;
+    let gateway = zookeeper.serve(bed.settings(), &bed.dir);
+    let mut app = Writer::connect(&bed, gateway.address).await;
     let before = zookeeper.lock("before", "orders/1");
     app.show(&before.ticket).await.unwrap();
     zookeeper.roll_back();
@@ -94,8 +91,8 @@ async fn the_guides_remedy_repairs_a_rolled_back_ensemble() {
     assert_refused(presented, "FN004", "raise its epoch above 2");
     // A second gateway does not know that ZooKeeper was rolled back, but the database's mark still
     // refuses the lower token.
-    let other = serve(&zookeeper, &bed);
-    let mut other = Postgres::connect(bed.url("app", other.address)).await;
+    let other = zookeeper.serve(bed.settings(), &bed.dir);
+    let mut other = Writer::connect(&bed, other.address).await;
     let presented = other.show(&again.ticket).await;
     assert_refused(presented, "FN001", &format!("needs {}", before.czxid()));
 
@@ -103,8 +100,7 @@ async fn the_guides_remedy_repairs_a_rolled_back_ensemble() {
     let remedy = documented("## Restoring ZooKeeper", "sh");
     let data = zookeeper.data().display().to_string();
     let remedy = remedy.replace("/var/lib/zookeeper", &data);
-    let done = Command::new("sh").args(["-e", "-c", &remedy]).status();
-    assert!(done.unwrap().success(), "{remedy}");
+    succeed(Command::new("sh").args(["-e", "-c", &remedy]));
     zookeeper.run();
     let holder = zookeeper.lock("holder", "orders/2");
     assert!(holder.czxid() > before.czxid());

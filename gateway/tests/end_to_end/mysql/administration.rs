@@ -1,58 +1,30 @@
 //! The manual's procedures for a fence in MariaDB: a copy for staging, backup and restore, and a
 //! second gateway. `old_fences` covers rebuilt tables and uninstalling.
 
-use std::path::Path;
-use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::fs::File;
 
 use gateway::backend::mysql::{install, uninstall};
 use gateway::config::Upstream;
 
-use crate::common::mysql::{MysqlBed, connect, refused, run, start_server};
+use crate::common::mysql::{MysqlBed, connect, refused, run};
+use crate::scenarios::commands::succeed;
 
 const WRITE: &str = "update orders set v = 'x'";
-
-/// Builds a command that runs one of MariaDB's client programs as the administrator.
-fn client(bed: &MysqlBed, program: &str) -> Command {
-    let mut command = Command::new(program);
-    let port = bed.server.port().to_string();
-    command.args([
-        "--no-defaults",
-        "-h",
-        "127.0.0.1",
-        "-u",
-        "root",
-        "-P",
-        &port,
-    ]);
-    command
-}
 
 /// Runs `mariadb-dump` with the arguments `dump`, and feeds its output to `mariadb` with `load`.
 fn dump_and_load(bed: &MysqlBed, dump: &[&str], load: &[&str]) {
     let file = bed.dir.path().join("dump.sql");
-    let open = |file: &Path| Stdio::from(std::fs::File::open(file).unwrap());
-    let written = std::fs::File::create(&file).unwrap();
-    let dumped = client(bed, "mariadb-dump")
-        .args(dump)
-        .stdout(written)
-        .status();
-    assert!(dumped.unwrap().success());
-    let loaded = client(bed, "mariadb")
-        .args(load)
-        .stdin(open(&file))
-        .status();
-    assert!(loaded.unwrap().success());
+    let written = File::create(&file).unwrap();
+    succeed(bed.mariadb_tool("mariadb-dump").args(dump).stdout(written));
+    let dumped = File::open(&file).unwrap();
+    succeed(bed.mariadb_tool("mariadb").args(load).stdin(dumped));
 }
 
 #[tokio::test]
 async fn a_copy_without_triggers_can_be_written_without_tickets() {
-    let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
-    let mut admin = bed.admin().await;
-    run(&mut admin, "create database staging").await.unwrap();
-    run(&mut admin, "grant all on staging.* to app@'%'")
-        .await
-        .unwrap();
+    let bed = MysqlBed::alone().await;
+    bed.sql("create database staging").await;
+    bed.sql("grant all on staging.* to app@'%'").await;
     dump_and_load(&bed, &["--skip-triggers", &bed.database], &["staging"]);
     let mut app = connect(&bed.server.url("app", "staging")).await;
     run(&mut app, WRITE).await.unwrap();
@@ -60,7 +32,7 @@ async fn a_copy_without_triggers_can_be_written_without_tickets() {
 
 #[tokio::test]
 async fn a_restored_backup_keeps_its_guard_and_marks() {
-    let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
     let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     drop((app, gateway));
@@ -77,7 +49,7 @@ async fn a_restored_backup_keeps_its_guard_and_marks() {
 
 #[tokio::test]
 async fn a_second_gateway_may_have_an_account_of_its_own() {
-    let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     let first = bed.gateway().await;
     let mut mysql = bed.mysql();
     mysql.user = "second_gateway".to_owned();
@@ -95,9 +67,9 @@ async fn a_second_gateway_may_have_an_account_of_its_own() {
 
 #[tokio::test]
 async fn a_users_own_database_named_fence_is_left_alone() {
-    let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     let (config, root) = (bed.mysql(), bed.server.url("root", "mysql"));
-    uninstall::uninstall(&config, Some(&root)).await.unwrap();
+    bed.uninstall_fence().await;
     let mut admin = connect(&root).await;
     for sql in ["create database fence", "create table fence.posts (id int)"] {
         run(&mut admin, sql).await.unwrap();

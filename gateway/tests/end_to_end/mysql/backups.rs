@@ -8,6 +8,7 @@ use lockd_testbed::manual::block_with;
 use lockd_testbed::mariadb::replication::{catch_up, promote};
 
 use crate::common::mysql::{MysqlBed, connect, number, require_mariadb, run_all, start_server};
+use crate::scenarios::commands::succeed;
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/mariadb.md");
 
@@ -101,22 +102,18 @@ async fn assert_complete(bed: &MysqlBed, server: Server) {
 
 /// Runs the parts of a script against `server`, which `gateway.toml` then names.
 fn shell(bed: &MysqlBed, server: &Server, parts: &[&str]) {
-    let config = bed
-        .config_text()
-        .replace(&bed.server.address(), &server.address());
-    std::fs::write(bed.dir.path().join("gateway.toml"), config).unwrap();
+    bed.settings_at(server.address()).write(&bed.dir);
     let script = parts
         .join("\n")
         .replace("shop", &bed.database)
         .replace("127.0.0.1", &server.address());
-    let output = Command::new("bash")
-        .args(["-c", &format!("{PRELUDE}{script}")])
-        .current_dir(bed.dir.path())
-        .env("GATEWAY", env!("CARGO_BIN_EXE_gateway"))
-        .env("SOCKET", server.directory().join("socket"))
-        .env("LOGS", bed.server.directory().join("binlog.000001"))
-        .env("PRIMARY_PORT", bed.server.port().to_string())
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{script}: {output:?}");
+    succeed(
+        Command::new("bash")
+            .args(["-c", &format!("{PRELUDE}{script}")])
+            .current_dir(bed.dir.path())
+            .env("GATEWAY", env!("CARGO_BIN_EXE_gateway"))
+            .env("SOCKET", server.directory().join("socket"))
+            .env("LOGS", bed.server.directory().join("binlog.000001"))
+            .env("PRIMARY_PORT", bed.server.port().to_string()),
+    );
 }

@@ -1,23 +1,14 @@
 //! `gateway install`, `check`, `serve` and `fences` as processes against MariaDB, and the check's
 //! findings.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::fs::File;
 
 use gateway::backend::mysql::check::check;
 use gateway::telemetry::findings::{Finding, Severity};
 
-use crate::common::mysql::{MysqlBed, refused, run, start_server};
+use crate::common::mysql::{MysqlBed, refused, run};
 use crate::common::run_gateway;
-
-fn gateway(bed: &MysqlBed, arguments: &[&str]) -> (Option<i32>, String) {
-    run_gateway(arguments, &bed.dir.path().join("gateway.toml"))
-}
-
-fn write_config(bed: &MysqlBed, text: &str) {
-    std::fs::write(bed.dir.path().join("gateway.toml"), text).unwrap();
-}
+use crate::scenarios::commands::{assert_only_notes, expect_gateway, succeed};
 
 /// Returns the problem whose text contains `says`.
 fn problem<'a>(findings: &'a [Finding], says: &str) -> &'a Finding {
@@ -38,14 +29,12 @@ async fn running_every_remedy_leaves_the_administrator_its_rights() {
     for sql in remedies.iter().filter(|sql| sql.contains("revoke ")) {
         run(&mut admin, sql).await.unwrap();
     }
-    run(&mut bed.admin().await, "create database other")
-        .await
-        .unwrap();
+    bed.sql("create database other").await;
 }
 
 #[tokio::test]
 async fn the_check_finds_ways_to_bypass_the_fence() {
-    let mut bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
+    let mut bed = MysqlBed::alone().await;
     let mut admin = bed.admin().await;
     for sql in [
         "create table parent (id int primary key) engine = InnoDB",
@@ -57,20 +46,15 @@ async fn the_check_finds_ways_to_bypass_the_fence() {
     ] {
         run(&mut admin, sql).await.unwrap();
     }
-    let database = bed.database.clone();
-    let rule =
-        |table: &str| format!("[[guard]]\ntable = \"{table}\"\nlock = \"{database}/orders/%\"\n");
-    bed.rules = rule("child") + &rule("old");
+    bed.add_rule("child", "orders/%");
+    bed.add_rule("old", "orders/%");
     bed.install().await;
     let findings = check(&bed.mysql()).await.unwrap();
     problem(&findings, "to_parent");
-    let remedy = problem(&findings, "MyISAM").remedy.clone().unwrap();
-    run(&mut admin, remedy.trim_end_matches(';')).await.unwrap();
-    let remedy = problem(&findings, "'nosy'@'%' can switch the fence off")
-        .remedy
-        .clone()
-        .unwrap();
-    run(&mut admin, remedy.trim_end_matches(';')).await.unwrap();
+    for says in ["MyISAM", "'nosy'@'%' can switch the fence off"] {
+        let remedy = problem(&findings, says).remedy.as_ref().unwrap();
+        bed.sql(remedy.trim_end_matches(';')).await;
+    }
     // A cascade changes rows of the guarded table, and no trigger fires.
     for sql in [
         "insert into parent values (1)",
@@ -80,13 +64,9 @@ async fn the_check_finds_ways_to_bypass_the_fence() {
     }
     // If the foreign key's parent table is guarded by the same lock, the parent's trigger blocks a
     // stale cascade.
-    bed.rules += &rule("parent");
+    bed.add_rule("parent", "orders/%");
     bed.install().await;
-    let findings = check(&bed.mysql()).await.unwrap();
-    assert!(
-        findings.iter().all(|f| f.severity == Severity::Note),
-        "{findings:#?}"
-    );
+    assert_only_notes(&check(&bed.mysql()).await.unwrap());
     let mut stray = bed.bypass().await;
     assert_eq!(
         refused(run(&mut stray, "delete from parent").await).0,
@@ -100,14 +80,16 @@ async fn the_check_finds_ways_to_bypass_the_fence() {
         run(&mut admin, sql).await.unwrap();
     }
     let findings = check(&bed.mysql()).await.unwrap();
-    problem(&findings, &format!("{database}.old is not under guard"));
+    problem(
+        &findings,
+        &format!("{}.old is not under guard", bed.database),
+    );
 }
 
 #[tokio::test]
 async fn the_check_says_how_to_free_an_unlisted_table() {
-    let mut bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
-    let rule = "[[guard]]\ntable = \"free\"\nlock = \"free/%\"\n";
-    bed.rules = rule.to_owned();
+    let mut bed = MysqlBed::alone().await;
+    bed.add_rule("free", "free/%");
     bed.install().await;
     let forgotten = |findings: Vec<Finding>| {
         let mut notes = findings.into_iter();
@@ -132,101 +114,62 @@ async fn the_check_says_how_to_free_an_unlisted_table() {
 async fn the_commands_report_a_pattern_without_tables() {
     let mut bed = MysqlBed::alone().await;
     bed.add_rule("tennant_*.orders", "orders/%");
-    write_config(&bed, &bed.config_text());
+    let file = bed.settings().write(&bed.dir);
     let url = bed.server.url("root", "");
     for command in [&["install", "--admin", &url][..], &["check"]] {
-        let (code, text) = gateway(&bed, command);
-        let has_note = text.contains("note: no table matches tennant_*.orders");
-        assert!(
-            code == Some(0) && has_note && text.contains("3 guard rules"),
-            "{text}"
-        );
+        let text = expect_gateway(command, &file, 0, "note: no table matches tennant_*.orders");
+        assert!(text.contains("3 guard rules"), "{text}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uninstall_without_rights_asks_for_an_administrator() {
     let bed = MysqlBed::alone().await;
-    write_config(&bed, &bed.config_text());
+    let file = bed.settings().write(&bed.dir);
     let url = bed.server.url("app", "");
     for command in [&["uninstall", "--admin", &url][..], &["uninstall"]] {
-        let (code, text) = gateway(&bed, command);
-        assert!(
-            code == Some(1) && text.contains("lacks the rights"),
-            "{text}"
-        );
+        expect_gateway(command, &file, 1, "lacks the rights");
     }
-    assert_eq!(gateway(&bed, &["check"]).0, Some(0));
+    assert_eq!(run_gateway(&["check"], &file).0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_report_a_missing_or_broken_fence() {
-    let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
-    write_config(&bed, &bed.config_text());
-    let (code, text) = gateway(&bed, &["check"]);
-    assert!(
-        code == Some(0) && text.contains("holds for 2 guard rules"),
-        "{text}"
+    let bed = MysqlBed::alone().await;
+    let file = bed.settings().write(&bed.dir);
+    expect_gateway(&["check"], &file, 0, "holds for 2 guard rules");
+    bed.sql("drop trigger fence_d_orders").await;
+    expect_gateway(
+        &["check"],
+        &file,
+        1,
+        "as its rule says\n    run `gateway install`\n",
     );
-    let mut admin = bed.admin().await;
-    run(&mut admin, "drop trigger fence_d_orders")
-        .await
-        .unwrap();
-    let (code, text) = gateway(&bed, &["check"]);
-    assert!(
-        code == Some(1) && text.contains("as its rule says\n    run `gateway install`\n"),
-        "{text}"
-    );
-    let (code, text) = gateway(&bed, &["serve"]);
-    assert!(code == Some(1) && text.contains("gateway check"), "{text}");
+    expect_gateway(&["serve"], &file, 1, "gateway check");
     // The printed script, run by the command-line client, installs the same fence.
-    let (code, printed) = gateway(&bed, &["install", "--print"]);
-    assert_eq!(code, Some(0));
-    let mut client = Command::new("mariadb")
-        .args(["--no-defaults", "-h", "127.0.0.1", "-u", "root"])
-        .args(["-P", &bed.server.port().to_string()])
-        .stdin(Stdio::piped())
-        .spawn()
-        .expect("the client is needed: run `apt-get install mariadb-client`");
-    client
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(printed.as_bytes())
-        .unwrap();
-    assert!(client.wait().unwrap().success());
-    assert_eq!(gateway(&bed, &["check"]).0, Some(0));
-    run(&mut admin, "drop database fence").await.unwrap();
-    let (code, text) = gateway(&bed, &["check"]);
-    assert!(
-        code == Some(1) && text.contains("gateway install"),
-        "{text}"
+    let printed = expect_gateway(&["install", "--print"], &file, 0, "");
+    let script = bed.dir.path().join("install.sql");
+    std::fs::write(&script, printed).unwrap();
+    succeed(
+        bed.mariadb_tool("mariadb")
+            .stdin(File::open(script).unwrap()),
     );
-    assert_ne!(gateway(&bed, &["install"]).0, Some(0));
+    assert_eq!(run_gateway(&["check"], &file).0, Some(0));
+    bed.sql("drop database fence").await;
+    expect_gateway(&["check"], &file, 1, "gateway install");
+    assert_ne!(run_gateway(&["install"], &file).0, Some(0));
     let url = bed.server.url("root", "");
-    let (code, text) = gateway(&bed, &["install", "--admin", &url]);
-    assert!(code == Some(0) && text.contains("2 tables"), "{text}");
+    expect_gateway(&["install", "--admin", &url], &file, 0, "2 tables");
     bed.begin_era().await;
     let process = bed.gateway_process();
     let _holder = bed.holder(process.address, &[("orders/1", 9)]).await;
-    let (code, text) = gateway(&bed, &["fences"]);
-    assert!(
-        code == Some(0) && text.contains("9") && text.contains("orders/1"),
-        "{text}"
-    );
-    let (code, text) = gateway(&bed, &["fences", "--json"]);
-    assert!(
-        code == Some(0) && text.contains("\"token\":\"9\""),
-        "{text}"
-    );
+    assert!(expect_gateway(&["fences"], &file, 0, "orders/1").contains('9'));
+    expect_gateway(&["fences", "--json"], &file, 0, "\"token\":\"9\"");
     assert_eq!(
-        gateway(&bed, &["fences", "--highest"]),
+        run_gateway(&["fences", "--highest"], &file),
         (Some(0), "9\n".into())
     );
-    let elsewhere = bed
-        .config_text()
-        .replace(&format!(":{}/", bed.server.port()), ":1/");
-    write_config(&bed, &elsewhere);
-    let (code, text) = gateway(&bed, &["serve"]);
-    assert!(code == Some(3) && text.contains("cannot talk"), "{text}");
+    let nobody = lockd_testbed::free_address().unwrap();
+    bed.settings_at(nobody).write(&bed.dir);
+    expect_gateway(&["serve"], &file, 3, "cannot talk");
 }

@@ -5,8 +5,8 @@ use lockd_testbed::mariadb;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{ChangeUserOpts, Conn, Opts, OptsBuilder, SslOpts, WhiteListFsHandler};
 
-use crate::common::jobs;
 use crate::common::trial::{LOCK, Row, Trial, rows};
+use crate::common::{GatewayConfig, jobs};
 
 const START: &str = r#"gateway dev --mysql "$DIRECT" --listen 127.0.0.1:0 --background"#;
 const TABLE: &str = include_str!("drill.txt");
@@ -74,11 +74,8 @@ fn dev_without_rules_leaves_an_installed_fence_alone() {
     let server = mariadb::start(&[], &[]).unwrap();
     let (port, root) = (server.port(), server.url("root", ""));
     let trial = Trial::start(server, root, START);
-    let config = format!(
-        "listen = '127.0.0.1:0'\n[cell]\nclient_config = 'client.toml'\n\
-         [mysql]\nurl = 'mysql://other:secret@127.0.0.1:{port}'\n"
-    );
-    std::fs::write(trial.directory.path().join("gateway.toml"), config).unwrap();
+    let url = format!("mysql://other:secret@127.0.0.1:{port}");
+    GatewayConfig::new(&url).write(&trial.directory);
     let install = "gateway dev --stop; gateway install --config gateway.toml --admin $DIRECT";
     trial.expect(install, 0, "installed");
     trial.expect(START, 2, "already has a fence");

@@ -6,7 +6,8 @@ use lockd_testbed::manual::blocks;
 use lockd_testbed::mariadb::replication::{catch_up, follow};
 
 use crate::common::mysql::{connect, number, require_mariadb, run_all, start_server};
-use crate::common::{run_gateway, until};
+use crate::common::{GatewayConfig, until};
+use crate::scenarios::commands::expect_gateway;
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/mariadb.md");
 const FILTER: &str = "replicate-wild-do-table";
@@ -17,18 +18,8 @@ async fn the_announced_remedy_resumes_a_filtered_replica_mariadb_only() {
     let primary = start_server(&["--server-id=1"]);
     let replica = start_server(&["--server-id=2", &format!("--{FILTER}=shop.%")]);
     let (dir, url) = (tempfile::tempdir().unwrap(), primary.url("root", "mysql"));
-    let (file, own) = (
-        dir.path().join("gateway.toml"),
-        primary.url("fence_gateway", "shop"),
-    );
-    let config =
-        format!("listen = '127.0.0.1:0'\nmysql.url = '{own}'\ncell.client_config = 'none'");
-    std::fs::write(&file, config).unwrap();
-    let administer = |command| {
-        let (code, said) = run_gateway(&[command, "--admin", &url], &file);
-        assert_eq!(code, Some(0), "{said}");
-        said
-    };
+    let file = GatewayConfig::new(&primary.url("fence_gateway", "shop")).write(&dir);
+    let administer = |command| expect_gateway(&[command, "--admin", &url], &file, 0, "");
     assert!(!administer("install").contains(FILTER));
     follow(&replica, &primary).unwrap();
     until(async || replica.log().contains("Unknown database 'fence'")).await;

@@ -13,6 +13,7 @@ use crate::common::mysql::{
     MysqlBed, number, refused, require_mariadb, run, run_all, start_server,
 };
 use crate::common::run_gateway;
+use crate::scenarios::commands::assert_only_notes;
 
 const VERSION_2: &str = include_str!("../released/mysql_0.1.0.sql");
 const VERSION_3: &str = include_str!("../released/mysql_0.2.0.sql");
@@ -43,13 +44,8 @@ const LEFT: &str = "select count(*) from (
     union all select user from mysql.user where user like 'fence%') t";
 
 async fn uninstall(bed: &MysqlBed) {
-    let url = bed.server.url("root", "mysql");
-    let left = uninstall::uninstall(&bed.mysql(), Some(&url))
-        .await
-        .unwrap();
-    assert_eq!(left, []);
-    let left: Option<i64> = bed.admin().await.query_first(LEFT).await.unwrap();
-    assert_eq!(left, Some(0));
+    assert_eq!(bed.uninstall_fence().await, []);
+    assert_eq!(bed.sql(LEFT).await, ["0"]);
 }
 
 /// Replaces the fence on the test's tables with that of an earlier version.
@@ -135,8 +131,7 @@ async fn revision_4_of_version_8_is_upgraded_under_load() {
 #[tokio::test]
 async fn no_gateway_serves_on_a_fence_from_before_0_10_0() {
     let bed = MysqlBed::alone().await;
-    let file = bed.dir.path().join("gateway.toml");
-    std::fs::write(&file, bed.config_text()).unwrap();
+    let file = bed.settings().write(&bed.dir);
     let versions = [VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7];
     for script in [&versions[..], &[VERSION_8, REVISION_2, REVISION_3]].concat() {
         install_released(&bed, script).await;
@@ -173,7 +168,7 @@ async fn a_holder_on_the_fence_of_0_10_0_outlasts_the_upgrade_and_a_rebuild() {
     install_released(&bed, REVISION_4).await;
     bed.begin_era().await;
     let findings = check(&bed.mysql()).await.unwrap();
-    assert!(findings.iter().all(|it| it.severity == Severity::Note));
+    assert_only_notes(&findings);
     assert!(findings.iter().any(|it| it.what.ends_with("revision 4")));
     let gateway = bed.gateway_process();
     let mut app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
@@ -192,7 +187,7 @@ async fn an_upgrade_that_is_replacing_the_revisions_procedure_stops_no_gateway()
     let drop = "drop procedure fence.look_at_revision";
     run_all(&mut bed.admin().await, &[drop]).await;
     let findings = check(&bed.mysql()).await.unwrap();
-    assert!(findings.iter().all(|it| it.severity == Severity::Note));
+    assert_only_notes(&findings);
     assert!(findings.iter().any(|it| it.what.contains("its revision")));
 }
 
@@ -282,11 +277,7 @@ async fn a_table_with_the_triggers_of_version_3_stays_guarded_until_it_is_upgrad
 /// stay and that no write is aborted.
 async fn upgrade_under_load(script: &str) {
     let bed = MysqlBed::on(Arc::new(start_server(&["--default-time-zone=+03:00"]))).await;
-    let routines = async || {
-        let names = bed.admin().await.query::<String, _>(ROUTINES).await;
-        names.unwrap()
-    };
-    let of_new_fence = routines().await;
+    let of_new_fence = bed.sql(ROUTINES).await;
     install_released(&bed, script).await;
     let is_done = Arc::new(AtomicBool::new(false));
     let mut writers = Vec::new();
@@ -308,7 +299,7 @@ async fn upgrade_under_load(script: &str) {
         writer.await.unwrap();
     }
     assert_eq!(number(&mut bed.admin().await, IN_MEMORY).await, 0);
-    assert_eq!(routines().await, of_new_fence);
+    assert_eq!(bed.sql(ROUTINES).await, of_new_fence);
     let findings = check(&bed.mysql()).await.unwrap();
     let problem = findings.iter().find(|it| it.severity == Severity::Problem);
     assert_eq!(problem, None);
@@ -349,14 +340,13 @@ async fn upgrade_under_load(script: &str) {
 
 #[tokio::test]
 async fn rebuilt_table_inherits_the_old_tables_guard() {
-    let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
-    let mut admin = bed.admin().await;
+    let bed = MysqlBed::alone().await;
     for sql in [
         "create table orders_new like orders",
         "insert into orders_new select * from orders",
         "rename table orders to orders_old, orders_new to orders",
     ] {
-        run(&mut admin, sql).await.unwrap();
+        bed.sql(sql).await;
     }
     let root = bed.server.url("root", "mysql");
     let notes = install::install(&bed.mysql(), Some(&root)).await.unwrap();
@@ -379,7 +369,7 @@ async fn rebuilt_table_inherits_the_old_tables_guard() {
 
 #[tokio::test]
 async fn uninstall_is_complete_and_reversible() {
-    let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
+    let bed = MysqlBed::alone().await;
     let mut app = bed.bypass().await;
     let write = "update orders set v = 'x'";
     assert_eq!(refused(run(&mut app, write).await).0, "FN002");
@@ -393,20 +383,13 @@ async fn uninstall_is_complete_and_reversible() {
     for statement in uninstall::sql(&bed.mysql()).lines() {
         run(&mut admin, statement).await.unwrap();
     }
-    let left: Option<i64> = admin.query_first(LEFT).await.unwrap();
-    assert_eq!(left, Some(0));
+    assert_eq!(bed.sql(LEFT).await, ["0"]);
     // Uninstalling keeps an account that existed before the fence and has rights of its own.
-    for sql in [
-        "create user fence_gateway@'%'",
-        "grant select on mysql.* to fence_gateway@'%'",
-    ] {
-        run(&mut admin, sql).await.unwrap();
-    }
+    bed.sql("create user fence_gateway@'%'").await;
+    bed.sql("grant select on mysql.* to fence_gateway@'%'")
+        .await;
     bed.install().await;
-    let url = bed.server.url("root", "mysql");
-    let left = uninstall::uninstall(&bed.mysql(), Some(&url))
-        .await
-        .unwrap();
+    let left = bed.uninstall_fence().await;
     assert!(left[0].what.contains("fence_gateway"), "{left:?}");
 }
 
@@ -416,10 +399,7 @@ async fn install_works_with_password_and_engine_policies_mariadb_only() {
     let server = start_server(&["--enforce-storage-engine=InnoDB"]);
     let bed = MysqlBed::on(Arc::new(server)).await;
     uninstall(&bed).await;
-    let mut admin = bed.admin().await;
-    run(&mut admin, "install soname 'simple_password_check'")
-        .await
-        .unwrap();
+    bed.sql("install soname 'simple_password_check'").await;
     let mut config = bed.mysql();
     config.password = Some("Gateway-4711".into());
     bed.try_install(&config).await.unwrap();

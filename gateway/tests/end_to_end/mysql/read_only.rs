@@ -1,11 +1,11 @@
 //! The fence writes nothing on a read-only server, and can still be read there.
 
 use gateway::backend::mysql::check::check;
-use gateway::telemetry::findings::Severity;
 
 use super::old_fences::{VERSION_8, install_released, run_released};
 use crate::common::mysql::{MysqlBed, connect, is_mysql, number, refused, run, run_all};
 use crate::common::run_gateway;
+use crate::scenarios::commands::assert_only_notes;
 
 #[tokio::test]
 async fn install_mends_a_fence_that_ignores_read_only_in_mysql() {
@@ -33,8 +33,7 @@ async fn marks_are_listed_on_a_read_only_server_in_mysql() {
     let gateway = bed.gateway().await;
     let _holder = bed.holder(gateway.address, &[("orders/1", 77)]).await;
     let mut admin = bed.admin().await;
-    let file = bed.dir.path().join("gateway.toml");
-    std::fs::write(&file, bed.config_text()).unwrap();
+    let file = bed.settings().write(&bed.dir);
     let (_, said) = run_gateway(&["fences", "--json"], &file);
     assert!(said.contains("\"sessions\":1"), "{said}");
 
@@ -57,10 +56,7 @@ async fn marks_are_listed_on_a_read_only_server_in_mysql() {
 /// Asserts whether the gateway's account can write despite `read_only`, and that `check` agrees.
 async fn assert_ignores_read_only(bed: &MysqlBed, expected: bool) {
     let found = check(&bed.mysql()).await.unwrap();
-    assert!(
-        found.iter().all(|it| it.severity == Severity::Note),
-        "{found:?}"
-    );
+    assert_only_notes(&found);
     let is_noted = found.iter().any(|it| it.what.contains("read_only"));
     assert_eq!(is_noted, expected, "{found:?}");
     assert_writes_despite_read_only(bed, expected).await;

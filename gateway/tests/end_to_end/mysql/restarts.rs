@@ -1,14 +1,12 @@
 //! The first admissions after a restart, when the gateway remembers many closed connections.
 
-use std::sync::Arc;
-
-use lockd::dev::DevCell;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use tokio::task::JoinSet;
 
 use crate::common::mysql::{MysqlBed, connect, number, refused, run, run_all, try_connect};
 use crate::common::{start_gateway, until};
+use crate::lock_service::cell::start_cell;
 use crate::monitoring::{get, metric};
 
 const ABANDONED: i64 = 12;
@@ -29,21 +27,12 @@ async fn calls_after_restart(
     bed: &mut MysqlBed,
     meanwhile: impl AsyncFnOnce(&MysqlBed, &mut Conn, &str),
 ) -> (i64, i64) {
-    let cell = DevCell::start(None).unwrap();
-    let locks = lockd_client::Client::builder().config_file(cell.client_config());
-    let locks = locks.unwrap().connect().await.unwrap();
-    let (file, cell_config) = (bed.dir.path().join("gateway.toml"), cell.gateway_config());
-    let text = bed
-        .config_text()
-        .replace("client.toml", cell_config.to_str().unwrap());
-    std::fs::write(&file, format!("metrics = 'unix:metrics'\n{text}")).unwrap();
-    let gateway = start_gateway(&file);
+    let (cell, locks) = start_cell().await;
+    let settings = bed.settings().with_cell(&cell.gateway_config());
+    let gateway = start_gateway(&settings.with("metrics = 'unix:metrics'").write(&bed.dir));
     let url = bed.url("app", gateway.address);
     let held = locks.lock("job").acquire().await.unwrap();
-    let present = format!(
-        "set @fence_transaction_ticket = '{}'",
-        held.ticket().unwrap()
-    );
+    let present = bed.kind.present(&held.tickets());
 
     // Use up the low numbers, which other connections get after the restart.
     while bed.admin().await.id() < 200 {}
@@ -52,7 +41,7 @@ async fn calls_after_restart(
         run_all(&mut app, &["begin", &present, "select * from free"]).await;
         app.disconnect().await.unwrap();
     }
-    let server = Arc::get_mut(&mut bed.server).unwrap();
+    let server = bed.own_server();
     server.stop();
     server.run().unwrap();
     until(async || {

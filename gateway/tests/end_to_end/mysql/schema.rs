@@ -4,28 +4,12 @@
 use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::{install, uninstall};
 use gateway::config::MysqlConfig;
-use gateway::telemetry::findings::{Finding, Severity};
 use lockd_testbed::manual::block_with;
-use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{MysqlBed, code, is_mysql, number, refused, run, run_all};
+use crate::scenarios::commands::{self, Class, assert_only_notes};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Class {
-    Stops,
-    Harmless,
-    Note,
-}
-
-fn class(finding: &Finding) -> Class {
-    match (finding.severity, finding.opens) {
-        (_, true) => Class::Stops,
-        (Severity::Problem, false) => Class::Harmless,
-        (Severity::Note, false) => Class::Note,
-    }
-}
 
 /// Test cases, each with a schema change, a part of the finding that it causes, the finding's
 /// class, and the SQL that undoes it. The table `notes` has a lock for each row. The module
@@ -139,12 +123,7 @@ const FINDINGS: [(&str, &str, Class, &str); 19] = [
 ];
 
 async fn notes_bed(mut bed: MysqlBed, more: &str) -> MysqlBed {
-    run(
-        &mut bed.admin().await,
-        "create table notes (id int primary key)",
-    )
-    .await
-    .unwrap();
+    bed.sql("create table notes (id int primary key)").await;
     bed.add_rule("notes", "notes/{id}");
     let more = more.replace("{db}", &bed.database);
     bed.rules += &more;
@@ -152,12 +131,8 @@ async fn notes_bed(mut bed: MysqlBed, more: &str) -> MysqlBed {
     bed
 }
 
-/// Returns the class of the finding that contains `says`, and whether the service stops.
-async fn found(config: &MysqlConfig, says: &str) -> (Class, bool) {
-    let findings = check(config).await.unwrap();
-    let finding = findings.iter().find(|finding| finding.what.contains(says));
-    let finding = finding.unwrap_or_else(|| panic!("no finding says {says:?}: {findings:#?}"));
-    (class(finding), findings.iter().any(|finding| finding.opens))
+async fn assert_found(config: &MysqlConfig, expected: Class, part: &str) {
+    commands::assert_found(&check(config).await.unwrap(), expected, part);
 }
 
 #[tokio::test]
@@ -166,33 +141,20 @@ async fn every_finding_has_its_class() {
     let mut admin = bed.admin().await;
     let mut other = bed.mysql();
     other.guards[0].lock = other.guards[1].lock.clone();
-    assert_eq!(
-        found(&other, "not as its rule says").await,
-        (Class::Stops, true)
-    );
+    assert_found(&other, Class::Stops, "not as its rule says").await;
     other.guards[0].table = "typo".into();
-    assert_eq!(
-        found(&other, "there is no table").await,
-        (Class::Stops, true)
-    );
+    assert_found(&other, Class::Stops, "there is no table").await;
     other.guards.remove(0);
-    assert_eq!(found(&other, "by no rule").await, (Class::Note, false));
+    assert_found(&other, Class::Note, "by no rule").await;
     other.guards[1].lock = other.guards[1]
         .lock
         .clone()
         .with_migration_lock("m")
         .unwrap();
-    assert_eq!(
-        found(&other, "migration lock").await,
-        (Class::Harmless, false)
-    );
+    assert_found(&other, Class::Harmless, "migration lock").await;
     for (change, says, class, undo) in FINDINGS {
         run_all(&mut admin, &change.split("; ").collect::<Vec<_>>()).await;
-        assert_eq!(
-            found(&bed.mysql(), says).await,
-            (class, class == Class::Stops),
-            "{change}"
-        );
+        assert_found(&bed.mysql(), class, says).await;
         run_all(&mut admin, &undo.split_terminator("; ").collect::<Vec<_>>()).await;
         bed.install().await;
     }
@@ -227,7 +189,7 @@ async fn a_bulk_insert_keeps_no_refused_row() {
 async fn install_warns_of_keys_with_two_spellings() {
     let mut bed = MysqlBed::alone().await;
     let carts = "create table carts (owner varchar(80) primary key)";
-    run(&mut bed.admin().await, carts).await.unwrap();
+    bed.sql(carts).await;
     bed.add_rule("carts", "carts/{owner}");
     let root = bed.server.url("root", "");
     let notes = install::install(&bed.mysql(), Some(&root)).await.unwrap();
@@ -242,7 +204,7 @@ async fn install_warns_of_keys_with_two_spellings() {
     };
     assert!(notes[0].remedy.as_ref().unwrap().contains(exact));
     let change = format!("alter table carts modify owner varchar(80) collate {exact}");
-    run(&mut bed.admin().await, &change).await.unwrap();
+    bed.sql(&change).await;
     assert_eq!(
         install::install(&bed.mysql(), Some(&root)).await.unwrap(),
         []
@@ -255,7 +217,7 @@ async fn tables_with_the_longest_names_are_guarded() {
     let tables = ["a", "b"].map(|last| "t".repeat(63) + last);
     for table in &tables {
         let create = format!("create table {table} (id int primary key)");
-        run(&mut bed.admin().await, &create).await.unwrap();
+        bed.sql(&create).await;
         bed.add_rule(table, "long/{id}");
     }
     bed.install().await;
@@ -263,11 +225,7 @@ async fn tables_with_the_longest_names_are_guarded() {
         let insert = format!("insert into {table} values (1)");
         assert_eq!(code(&mut bed.bypass().await, &insert).await, "FN002");
     }
-    let findings = check(&bed.mysql()).await.unwrap();
-    assert!(
-        findings.iter().all(|it| it.severity == Severity::Note),
-        "{findings:#?}"
-    );
+    assert_only_notes(&check(&bed.mysql()).await.unwrap());
 }
 
 #[tokio::test]
@@ -304,10 +262,7 @@ async fn a_pattern_guards_every_matching_schema() {
     bed.install().await;
     add_tenant("tenant_b").await;
     let config = bed.mysql();
-    assert_eq!(
-        found(&config, "tenant_b.bills matches").await,
-        (Class::Stops, true)
-    );
+    assert_found(&config, Class::Stops, "tenant_b.bills matches").await;
     bed.install().await;
     let mut app = bed.bypass().await;
     assert_eq!(
@@ -322,18 +277,9 @@ async fn a_pattern_guards_every_matching_schema() {
         .await
         .unwrap();
     run(&mut admin, "drop database tenant_a").await.unwrap();
-    let findings = check(&config).await.unwrap();
-    assert!(
-        findings.iter().all(|it| it.severity == Severity::Note),
-        "{findings:#?}"
-    );
-    run(&mut admin, "drop trigger tenant_b.fence_i_bills")
-        .await
-        .unwrap();
-    assert_eq!(
-        found(&config, "tenant_b.bills is not under guard").await,
-        (Class::Stops, true)
-    );
+    assert_only_notes(&check(&config).await.unwrap());
+    bed.sql("drop trigger tenant_b.fence_i_bills").await;
+    assert_found(&config, Class::Stops, "tenant_b.bills is not under guard").await;
 }
 
 /// Returns the statements of the manual's first SQL block that contains these words.
@@ -465,14 +411,8 @@ async fn changing_a_rule_neither_aborts_nor_admits_a_write() {
 #[tokio::test]
 async fn a_refused_install_changes_nothing() {
     let mut bed = MysqlBed::alone().await;
-    let root = bed.server.url("root", "");
-    uninstall::uninstall(&bed.mysql(), Some(&root))
-        .await
-        .unwrap();
-    let mut admin = bed.admin().await;
-    run(&mut admin, "create view seen as select * from free")
-        .await
-        .unwrap();
+    bed.uninstall_fence().await;
+    bed.sql("create view seen as select * from free").await;
     for (table, lock, says) in [
         ("missing", "a", "there is no table"),
         ("seen", "a", "is a view"),
@@ -482,7 +422,7 @@ async fn a_refused_install_changes_nothing() {
         bed.add_rule(table, lock);
         let error = bed.try_install(&bed.mysql()).await.unwrap_err().to_string();
         assert!(error.contains(says), "{error}");
-        let schemas: Vec<String> = admin.query("show databases like 'fence'").await.unwrap();
+        let schemas = bed.sql("show databases like 'fence'").await;
         assert!(schemas.is_empty(), "{says}");
         run(&mut bed.bypass().await, WRITE).await.unwrap();
     }

@@ -2,23 +2,24 @@
 
 use std::fs;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::{install, uninstall};
-use gateway::config::{Config, LockService, Upstream, UpstreamTls};
+use gateway::config::{Upstream, UpstreamTls};
 use lockd::dev::DevCell;
-use lockd_client::LockGuard;
 use lockd_testbed::Server;
 use lockd_testbed::mariadb::replication;
-use mysql_async::{ChangeUserOpts, Conn, Error, Opts, OptsBuilder, SslOpts};
+use mysql_async::{ChangeUserOpts, Conn, Opts, OptsBuilder, SslOpts};
 
 use crate::common::haproxy::Haproxy;
 use crate::common::mysql::{
     MysqlBed, code, connect, number, refused, require_mariadb, run, run_all, start_server,
-    start_server_with, try_connect, try_connect_with_tickets,
+    start_server_with, try_connect,
 };
-use crate::common::{Running, certificate, run_gateway, until};
+use crate::common::{Connection, Failure, GatewayConfig, Running, certificate, until};
+use crate::lock_service::cell::{bind, start_cell};
+use crate::scenarios::commands::expect_gateway;
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 
@@ -40,8 +41,20 @@ impl Pair {
         pair
     }
 
-    async fn at_replica(&self) -> Conn {
-        connect(&self.replica.url("root", "mysql")).await
+    async fn at_replica(&self) -> Connection {
+        let root = self.bed.log_in("root", self.replica.address()).await;
+        root.unwrap()
+    }
+
+    /// Asserts that the replica's binary log has no transaction of its own.
+    async fn assert_replica_logs_nothing(&self) {
+        let has_own = "select @@gtid_binlog_state like '%-2-%'";
+        assert_eq!(self.at_replica().await.number(has_own).await, 0);
+    }
+
+    /// Returns both servers as a URL names them, the replica first.
+    fn hosts(&self) -> String {
+        format!("{},{}", self.replica.address(), self.bed.server.address())
     }
 
     fn catch_up(&self) {
@@ -60,20 +73,13 @@ async fn a_restarted_replica_logs_nothing_of_its_own_mariadb_only() {
     pair.replica.run().unwrap();
     let mut replica = pair.at_replica().await;
     // The first use of a MEMORY table after a restart would log its emptying.
-    run(
-        &mut replica,
-        "select sum(data_length) from information_schema.tables",
-    )
-    .await
-    .unwrap();
+    let read_all = "select sum(data_length) from information_schema.tables";
+    replica.run(read_all).await;
     let gateway = pair.bed.gateway().await;
     let present = pair.bed.present(&[("orders/1", 5)]);
     run_all(&mut pair.bed.app(&gateway).await, &[&present, WRITE]).await;
     pair.catch_up();
-    assert_eq!(
-        number(&mut replica, "select @@gtid_binlog_state like '%-2-%'").await,
-        0
-    );
+    pair.assert_replica_logs_nothing().await;
 }
 
 #[tokio::test]
@@ -91,25 +97,18 @@ async fn check_and_install_refuse_a_replica_mariadb_only() {
         let error = install::install(&config, Some(&pair.replica.url("root", ""))).await;
         let error = error.unwrap_err().to_string();
         assert!(error.contains(says), "{error}");
-        run(&mut replica, "stop slave").await.unwrap();
+        replica.run("stop slave").await;
     }
-    assert_eq!(
-        number(&mut replica, "select @@gtid_binlog_state like '%-2-%'").await,
-        0
-    );
+    pair.assert_replica_logs_nothing().await;
 }
 
 #[tokio::test]
 async fn install_finds_the_primary_before_accounts_exist_mariadb_only() {
     let pair = Pair::new().await;
-    let primary = pair.bed.server.address();
-    let hosts = format!("{},{primary}", pair.replica.address());
-    let file = pair.bed.dir.path().join("gateway.toml");
-    std::fs::write(&file, pair.bed.config_text().replace(&primary, &hosts)).unwrap();
+    let file = pair.bed.settings_at(pair.hosts()).write(&pair.bed.dir);
     let admin = pair.bed.server.url("root", "");
     for command in ["uninstall", "uninstall", "install"] {
-        let (code, said) = run_gateway(&[command, "--admin", &admin], &file);
-        assert_eq!(code, Some(0), "{command}: {said}");
+        expect_gateway(&[command, "--admin", &admin], &file, 0, "");
         pair.catch_up();
     }
     assert_eq!(code(&mut pair.bed.bypass().await, WRITE).await, "FN002");
@@ -158,34 +157,25 @@ async fn a_registration_outlasts_its_range_of_serials() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let mut app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
-    let mut admin = bed.admin().await;
     let id = app.id();
     let set = |to: &str| format!("update fence.session set {to} where connection = {id}");
-    run(&mut admin, &set("serial_max = serial_min"))
-        .await
-        .unwrap();
+    bed.sql(&set("serial_max = serial_min")).await;
     run_all(&mut app, &[WRITE, "set timestamp = 1000", WRITE]).await;
-    run(&mut admin, &set("started = started - 1"))
-        .await
-        .unwrap();
+    bed.sql(&set("started = started - 1")).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
 }
 
-/// Logs in at this URL with a start-up ticket, and writes to a guarded table.
-async fn write(url: &str, ticket: &str) -> Result<(), Error> {
-    run_with_ticket(url, ticket, WRITE).await
-}
-
-async fn run_with_ticket(url: &str, ticket: &str, statement: &str) -> Result<(), Error> {
-    let mut session = try_connect_with_tickets(url, ticket).await?;
-    run(&mut session, statement).await
+/// Logs in at this URL with a start-up ticket, and runs a write.
+async fn write(url: &str, ticket: &str, statement: &str) -> Result<(), Failure> {
+    let mut session = Connection::open_under(url, ticket).await?;
+    session.try_run(statement).await.map(drop)
 }
 
 /// Repeats a write until it is refused as stale. No attempt may succeed.
 async fn assert_is_stale(url: &str, ticket: &str) {
-    until(async || match write(url, ticket).await {
+    until(async || match write(url, ticket, WRITE).await {
         Ok(()) => panic!("a stale ticket has written"),
-        Err(error) => matches!(error, Error::Server(it) if it.state == "FN001"),
+        Err(error) => error.code == "FN001",
     })
     .await;
 }
@@ -193,45 +183,28 @@ async fn assert_is_stale(url: &str, ticket: &str) {
 /// Starts a real cell and a gateway that follows the primary among `hosts`. The gateway's
 /// `drain_timeout` outlasts any test.
 async fn serve(pair: &Pair, hosts: &str) -> (Running, lockd_client::Client, DevCell) {
-    let cell = DevCell::start(None).unwrap();
-    let locks = lockd_client::Client::builder().config_file(cell.client_config());
-    let locks = locks.unwrap().connect().await.unwrap();
-    let text = pair
-        .bed
-        .default_config_text()
-        .replace(&pair.bed.server.address(), hosts);
-    let mut config = Config::parse(&pair.bed.dir.path().join("gateway.toml"), &text).unwrap();
-    config.locks = LockService::Lockd(cell.gateway_config());
-    config.drain_timeout = Duration::from_secs(3600);
-    let (address, serving) = gateway::process::bind(&config).await.unwrap();
-    let gateway = Running {
-        address: address.to_string().parse().unwrap(),
-        task: tokio::spawn(serving),
-    };
-    (gateway, locks, cell)
-}
-
-fn ticket_of(guard: &LockGuard) -> String {
-    guard.ticket().unwrap().to_string()
+    let (cell, locks) = start_cell().await;
+    let settings = pair.bed.settings_at(hosts).without("failover");
+    let settings = settings.with_cell(&cell.gateway_config());
+    let file = settings.with("drain_timeout = '1h'").write(&pair.bed.dir);
+    (bind(&file).await, locks, cell)
 }
 
 /// Replaces the primary while the lock changes hands: after a crash, or by a switchover.
 async fn change_primary(mut pair: Pair, hosts: &str, crashes: bool) {
     let (gateway, locks, _cell) = serve(&pair, hosts).await;
-    let lock = format!("{}/orders/1", pair.bed.database);
+    let lock = pair.bed.lock("orders/1");
     let url = pair.bed.url("app", gateway.address);
 
     let first = locks.lock(&lock).acquire().await.unwrap();
-    let stale = ticket_of(&first);
-    let mut paused = try_connect_with_tickets(&url, &stale).await.unwrap();
-    run_all(&mut paused, &[WRITE]).await;
+    let stale = first.tickets();
+    let mut paused = Connection::open_under(&url, &stale).await.unwrap();
+    paused.run_all(&[WRITE]).await;
     pair.catch_up();
     if crashes {
-        Arc::get_mut(&mut pair.bed.server).unwrap().crash();
+        pair.bed.own_server().crash();
     } else {
-        run(&mut pair.bed.admin().await, "set global read_only = on")
-            .await
-            .unwrap();
+        pair.bed.sql("set global read_only = on").await;
     }
     first.release().await.unwrap();
     let second = locks.lock(&lock).acquire().await.unwrap();
@@ -240,24 +213,21 @@ async fn change_primary(mut pair: Pair, hosts: &str, crashes: bool) {
     // A balancer can lead to the new primary before the gateway notices the change and ends all
     // sessions. So a write may lose its reply, and must be safe to repeat.
     let (current, add_once) = (
-        ticket_of(&second),
+        second.tickets(),
         "update orders set n = n | 1024 where id = 1",
     );
-    until(async || run_with_ticket(&url, &current, add_once).await.is_ok()).await;
+    until(async || write(&url, &current, add_once).await.is_ok()).await;
     println!("first fenced write after {:?}", promoted.elapsed());
     assert_is_stale(&url, &stale).await;
-    assert!(run(&mut paused, WRITE).await.is_err());
-    let writes = format!("select n from {}.orders where id = 1", pair.bed.database);
-    assert_eq!(
-        number(&mut pair.at_replica().await, &writes).await,
-        1 + 1024
-    );
+    paused.refusal(WRITE).await;
+    let writes = "select n from orders where id = 1";
+    assert_eq!(pair.at_replica().await.number(writes).await, 1 + 1024);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_among_several_hosts_is_followed_mariadb_only() {
     let pair = Pair::new().await;
-    let hosts = format!("{},{}", pair.replica.address(), pair.bed.server.address());
+    let hosts = pair.hosts();
     change_primary(pair, &hosts, false).await;
 }
 
@@ -274,14 +244,14 @@ async fn a_crash_behind_a_load_balancer_is_followed_mariadb_only() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolled_back_switchover_readmits_no_stale_holder_mariadb_only() {
     let mut pair = Pair::new().await;
-    let hosts = format!("{},{}", pair.replica.address(), pair.bed.server.address());
+    let hosts = pair.hosts();
     let (gateway, locks, _cell) = serve(&pair, &hosts).await;
-    let lock = format!("{}/orders/1", pair.bed.database);
+    let lock = pair.bed.lock("orders/1");
     let url = pair.bed.url("app", gateway.address);
     let first = locks.lock(&lock).acquire().await.unwrap();
-    let stale = ticket_of(&first);
-    let mut paused = try_connect_with_tickets(&url, &stale).await.unwrap();
-    run_all(&mut paused, &["begin", WRITE]).await;
+    let stale = first.tickets();
+    let mut paused = Connection::open_under(&url, &stale).await.unwrap();
+    paused.run_all(&["begin", WRITE]).await;
 
     // The old primary keeps running, and never learns that a second lock holder was admitted.
     let mut old = pair.bed.admin().await;
@@ -290,13 +260,13 @@ async fn a_rolled_back_switchover_readmits_no_stale_holder_mariadb_only() {
     pair.promote();
     first.release().await.unwrap();
     let second = locks.lock(&lock).acquire().await.unwrap();
-    until(async || write(&url, &ticket_of(&second)).await.is_ok()).await;
+    until(async || write(&url, &second.tickets(), WRITE).await.is_ok()).await;
     pair.replica.crash();
     run(&mut old, "set global read_only = off").await.unwrap();
 
-    assert!(run(&mut paused, "commit").await.is_err());
+    paused.refusal("commit").await;
     assert_is_stale(&url, &stale).await;
-    write(&url, &ticket_of(&second)).await.unwrap();
+    write(&url, &second.tickets(), WRITE).await.unwrap();
 }
 
 #[tokio::test]
@@ -309,17 +279,14 @@ async fn a_session_on_another_server_is_not_admitted_mariadb_only() {
     let balancer = Haproxy::start(&format!(
         "balance roundrobin\nserver a {other}\nserver b {one}"
     ));
-    let gateway = pair.bed.gateway_with(|config| {
-        if let Upstream::Mysql(mysql) = &mut config.upstream {
-            mysql.port = balancer.address.port();
-        }
-    });
-    let gateway = gateway.await;
+    let settings = pair.bed.settings_at(balancer.address);
+    let gateway = pair.bed.gateway_of(&settings, |_| {}).await;
+    let replica_id = async || connect(&pair.replica.url("root", "mysql")).await.id();
     // Open connections on the old primary, so that the client's connection ID belongs to an
     // unrelated connection there.
     let mut innocent = vec![pair.bed.bypass().await];
-    while pair.at_replica().await.id() < innocent[0].id() {}
-    let next = pair.at_replica().await.id() + 1;
+    while replica_id().await < innocent[0].id() {}
+    let next = replica_id().await + 1;
     while innocent.last().unwrap().id() < next + 2 {
         innocent.push(pair.bed.bypass().await);
     }
@@ -333,12 +300,8 @@ async fn a_session_on_another_server_is_not_admitted_mariadb_only() {
 #[tokio::test]
 async fn clients_cannot_log_in_as_the_gateway() {
     let bed = MysqlBed::new().await;
-    let gateway = bed.gateway_with(|config| {
-        if let Upstream::Mysql(mysql) = &mut config.upstream {
-            mysql.allow_superusers = true;
-        }
-    });
-    let gateway = gateway.await;
+    let settings = bed.settings().with_server("allow_superusers = true");
+    let gateway = bed.gateway_of(&settings, |_| {}).await;
     let login = try_connect(&format!("mysql://fence_gateway@{}", gateway.address)).await;
     assert!(refused(login).1.contains("own account"));
     let own = ChangeUserOpts::new().with_user(Some("fence_gateway".into()));
@@ -368,10 +331,11 @@ async fn tls_is_demanded_of_clients_and_verified_at_the_server() {
     run_all(&mut bed.admin().await, &demands).await;
     let (cert, key) = (files.certificate.display(), files.key.display());
     let pair = format!("certificate = \"{cert}\"\nkey = \"{key}\"\n");
-    let section = format!("[mysql]\ntls = \"verify-ca\"\nca = \"{cert}\"\n{pair}");
-    let text = bed.config_text().replace("[mysql]\n", &section);
-    let parse = |text: &str| {
-        let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), text).unwrap();
+    let settings = bed
+        .settings()
+        .with_server(&format!("tls = 'verify-ca'\nca = '{cert}'\n{pair}"));
+    let parse = |settings: &GatewayConfig| {
+        let mut config = bed.parse(settings);
         let Upstream::Mysql(mysql) = &mut config.upstream else {
             panic!("not MariaDB")
         };
@@ -380,18 +344,20 @@ async fn tls_is_demanded_of_clients_and_verified_at_the_server() {
         let mysql = mysql.clone();
         (config, mysql)
     };
-    let about_tls = async |text: &str| {
-        let findings = check(&parse(text).1).await.unwrap();
+    let about_tls = async |settings: &GatewayConfig| {
+        let findings = check(&parse(settings).1).await.unwrap();
         findings
             .iter()
             .filter(|it| it.what.contains("demands TLS"))
             .count()
     };
-    assert_eq!(about_tls(&text).await, 2);
-    let required = format!("{text}[tls]\n{pair}required = true\n");
+    assert_eq!(about_tls(&settings).await, 2);
+    let required = settings
+        .clone()
+        .with(&format!("[tls]\n{pair}required = true"));
     assert_eq!(about_tls(&required).await, 0);
 
-    let mut bad = [(); 3].map(|()| parse(&text).1);
+    let mut bad = [(); 3].map(|()| parse(&settings).1);
     bad[0].identity = None;
     bad[1].ca = Some(certificate(other.path()).certificate);
     bad[2].tls = UpstreamTls::VerifyFull;
@@ -407,11 +373,8 @@ async fn tls_is_demanded_of_clients_and_verified_at_the_server() {
         .gateway_with(|config| *config = parse(&required).0)
         .await;
     let url = bed.url("app", gateway.address);
-    assert!(
-        refused(try_connect(&url).await)
-            .1
-            .contains("encrypted connections only")
-    );
+    let (_, message) = refused(try_connect(&url).await);
+    assert!(message.contains("encrypted connections only"), "{message}");
     let tls = SslOpts::default().with_danger_accept_invalid_certs(true);
     let opts = OptsBuilder::from_opts(Opts::from_url(&url).unwrap()).prefer_socket(false);
     let mut app = Conn::new(opts.ssl_opts(tls)).await.unwrap();

@@ -9,67 +9,47 @@ use std::time::SystemTime;
 use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
-use gateway::config::Upstream;
 use gateway::rules::TableLock;
-use gateway::telemetry::findings::Severity;
 use lockd_testbed::manual::blocks;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Statement};
 
+use crate::common::production::search_path;
 use crate::common::{
-    Bed, attempt, connect, refused, start_server, start_server_with, try_connect, until,
+    Bed, Database, Fixture, attempt, connect, refused, start_server, start_server_with,
+    try_connect, until,
 };
+use crate::scenarios::commands::{assert_only_notes, succeed};
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
 const RECIPES: &str = include_str!("../../../../docs/operate/grow.md");
 
-/// A private server with the guide's database, and a directory to run the guide's commands in.
-struct Shell {
-    bed: Bed,
+/// Creates the guide's database on a private server, and writes `gateway.toml`.
+async fn guides_bed() -> Bed {
+    let bed = Bed(Fixture::alone(Database::Postgres).await);
+    bed.settings().write(&bed.dir);
+    bed
 }
 
-impl Shell {
-    async fn new() -> Shell {
-        let bed = Bed::on(Arc::new(start_server())).await;
-        let shell = Shell { bed };
-        let file = shell.bed.dir.path().join("gateway.toml");
-        fs::write(file, shell.bed.config_text()).unwrap();
-        shell
-    }
-
-    /// Runs a block of the guide, as this role.
-    fn run(&self, block: &str, role: &str) {
-        let programs = std::path::Path::new(env!("CARGO_BIN_EXE_gateway"));
-        let path = format!(
-            "{}:{}:{}",
-            programs.parent().unwrap().display(),
-            lockd_testbed::postgres::programs().unwrap().display(),
-            std::env::var("PATH").unwrap()
-        );
-        let server = self.bed.server.url("postgres", "");
-        let block = block
-            .replace("postgres://postgres@127.0.0.1/", &server)
-            .replace("postgres://fence_admin@10.0.1.1", &server)
-            .replace("postgres://fence_admin@10.0.1.3", &server)
-            .replace("/etc/lockd/", "")
-            .replace("shop", &self.bed.database);
-        let output = Command::new("bash")
+/// Runs a block of the guide, as this role.
+fn run_block(bed: &Fixture, block: &str, role: &str) {
+    let server = bed.server.url("postgres", "");
+    let block = block
+        .replace("postgres://postgres@127.0.0.1/", &server)
+        .replace("postgres://fence_admin@10.0.1.1", &server)
+        .replace("postgres://fence_admin@10.0.1.3", &server)
+        .replace("/etc/lockd/", "")
+        .replace("shop", &bed.database);
+    succeed(
+        Command::new("bash")
             .args(["-e", "-u", "-o", "pipefail", "-c", &block])
-            .current_dir(self.bed.dir.path())
-            .env("PATH", path)
+            .current_dir(bed.dir.path())
+            .env("PATH", search_path())
             .env("RUST_LOG", "error")
             .env("PGHOST", "127.0.0.1")
-            .env("PGPORT", self.bed.server.port().to_string())
-            .env("PGUSER", role)
-            .output()
-            .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{block}\n{said}");
-    }
-
-    async fn database(&self, name: &str) -> Client {
-        connect(&self.bed.server.url("postgres", name)).await
-    }
+            .env("PGPORT", bed.server.port().to_string())
+            .env("PGUSER", role),
+    );
 }
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
@@ -86,62 +66,52 @@ async fn is_fenced(client: &Client) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_and_its_restoration_are_as_the_guide_says() {
-    let shell = Shell::new().await;
-    let blocks = blocks(GUIDE, "## Backups", "sh");
-    let [dump, restore] = &blocks[..] else {
-        panic!("{blocks:?}")
-    };
-    shell.run(dump, "app");
-    let admin = shell.bed.admin().await;
-    admin
-        .batch_execute("drop table orders, stock, free")
-        .await
-        .unwrap();
-    shell.run(restore, "postgres");
-    assert_eq!(shell.bed.value("orders").await, "start");
+    let bed = guides_bed().await;
+    let [dump, restore] = blocks(GUIDE, "## Backups", "sh").try_into().unwrap();
+    run_block(&bed, dump, "app");
+    let admin = bed.admin().await;
+    bed.sql("drop table orders, stock, free").await;
+    run_block(&bed, restore, "postgres");
+    assert_eq!(bed.value("orders").await, "start");
     assert!(is_fenced(&admin).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_for_tests_has_no_fence_and_takes_none_away() {
-    let shell = Shell::new().await;
+    let bed = guides_bed().await;
     let without = blocks(RECIPES, "### From a dump", "sh")[0];
     let uninstall = blocks(RECIPES, "### From a snapshot", "sh")[0];
-    shell.run(without, "postgres");
-    let copy = shell.database("staging").await;
+    run_block(&bed, without, "postgres");
+    let copy = connect(&bed.server.url("postgres", "staging")).await;
     assert!(!is_fenced(&copy).await);
     // A copy made from a template includes the fence.
-    let server = shell.database("postgres").await;
-    let again = format!("create database staging template {}", shell.bed.database);
+    let server = connect(&bed.server.url("postgres", "postgres")).await;
+    let again = format!("create database staging template {}", bed.database);
     let drop_copy = "drop database staging with (force)";
     server.batch_execute(drop_copy).await.unwrap();
     until(async || server.batch_execute(&again).await.is_ok()).await;
-    let file = shell.bed.dir.path().join("staging.toml");
-    let address = format!("/{}\"", shell.bed.database);
-    fs::write(
-        file,
-        shell.bed.config_text().replace(&address, "/staging\""),
-    )
-    .unwrap();
-    let copy = shell.database("staging").await;
+    let staging = bed
+        .settings()
+        .with_url(&bed.server.url("fence_gateway", "staging"));
+    fs::write(bed.dir.path().join("staging.toml"), staging.to_string()).unwrap();
+    let copy = connect(&bed.server.url("postgres", "staging")).await;
     assert!(is_fenced(&copy).await);
-    shell.run(uninstall, "postgres");
+    run_block(&bed, uninstall, "postgres");
     assert!(!is_fenced(&copy).await);
-    let gateway = shell.bed.gateway().await;
-    let app = shell.bed.app(&gateway).await;
+    let gateway = bed.gateway().await;
+    let app = bed.app(&gateway).await;
     assert!(is_fenced(&app).await);
-    let app = shell.bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     assert!(!is_fenced(&app).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn swapped_table_is_guarded_as_documented() {
-    let shell = Shell::new().await;
-    let blocks = blocks(GUIDE, "### Tables that are rebuilt", "sh");
-    let [in_one, afterwards] = &blocks[..] else {
-        panic!("{blocks:?}")
-    };
-    let admin = shell.bed.admin().await;
+    let bed = guides_bed().await;
+    let [in_one, afterwards] = blocks(GUIDE, "### Tables that are rebuilt", "sh")
+        .try_into()
+        .unwrap();
+    let admin = bed.admin().await;
     // Disable the fence's event trigger, to simulate a server where the administrator may not
     // create one.
     let without = "alter event trigger fence_guard_new_tables disable";
@@ -149,20 +119,16 @@ async fn swapped_table_is_guarded_as_documented() {
     let rebuild = "create table orders_new (like orders including all);
         insert into orders_new select * from orders";
     admin.batch_execute(rebuild).await.unwrap();
-    shell.run(in_one, "postgres");
+    run_block(&bed, in_one, "postgres");
     assert!(is_fenced(&admin).await);
-    let findings = check(&shell.bed.postgres()).await.unwrap();
-    assert!(
-        findings.iter().all(|one| one.severity == Severity::Note),
-        "{findings:?}"
-    );
+    assert_only_notes(&check(&bed.postgres()).await.unwrap());
 
     let swap = "begin; alter table orders rename to orders_older;
         create table orders (like orders_old including all);
         insert into orders select * from orders_old; commit";
     admin.batch_execute(swap).await.unwrap();
     assert!(!is_fenced(&admin).await);
-    shell.run(afterwards, "postgres");
+    run_block(&bed, afterwards, "postgres");
     assert!(is_fenced(&admin).await);
 }
 
@@ -171,11 +137,9 @@ async fn a_gateway_survives_a_password_change() {
     let access = "host all fence_gateway 127.0.0.1/32 scram-sha-256".to_owned();
     let server = start_server_with(|options| options.access.push(access));
     let bed = Bed::on(Arc::new(server)).await;
-    let shell = Shell { bed };
-    let (dir, bed) = (shell.bed.dir.path(), &shell.bed);
-    let section = "[postgres]\npassword_file = \"password\"";
-    let text = bed.config_text().replace("[postgres]", section);
-    fs::write(dir.join("gateway.toml"), text).unwrap();
+    let dir = bed.dir.path();
+    let settings = bed.settings().with_server("password_file = 'password'");
+    settings.write(dir);
     let login = |password: &str| {
         let login = format!("fence_gateway:{password}");
         bed.server.url(&login, &bed.database)
@@ -184,47 +148,43 @@ async fn a_gateway_survives_a_password_change() {
     let change = |password: &str| {
         fs::write(dir.join("password"), format!("{password}\n")).unwrap();
         for block in &blocks {
-            shell.run(block, "postgres");
+            run_block(&bed, block, "postgres");
         }
     };
     change("first");
-    let gateway = bed.gateway_with(|config| {
-        if let Upstream::Postgres(postgres) = &mut config.upstream {
-            postgres.password_file = Some(dir.join("password"));
-        }
-    });
-    let gateway = gateway.await;
+    let gateway = bed.gateway_of(&settings, |_| {}).await;
     bed.holder(gateway.address, &[("orders/1", 5)]).await;
     change("next");
     assert_eq!(refused(try_connect(&login("first")).await).0, "28P01");
     let cut =
         "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'fence_gateway'";
-    bed.admin().await.batch_execute(cut).await.unwrap();
+    bed.sql(cut).await;
     let app = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     assert!(!is_fenced(&app).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uninstalling_removes_everything_that_was_installed() {
-    let shell = Shell::new().await;
-    let gateway = shell.bed.gateway().await;
-    let holder = shell.bed.holder(gateway.address, &[("orders/1", 5)]).await;
-    let app = shell.bed.app(&gateway).await;
-    shell.bed.guard("free", "free/{id}").await;
-    shell.run(blocks(RECIPES, "## Remove everything", "sh")[1], "postgres");
-    let admin = shell.bed.admin().await;
+    let bed = guides_bed().await;
+    let gateway = bed.gateway().await;
+    let holder = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let app = bed.app(&gateway).await;
+    bed.guard("free", "free/{id}").await;
+    run_block(
+        &bed,
+        blocks(RECIPES, "## Remove everything", "sh")[1],
+        "postgres",
+    );
+    let admin = bed.admin().await;
     let left = "select
         (select count(*) from pg_namespace where nspname = 'fence')
         + (select count(*) from pg_trigger where tgname like 'fence%')
         + (select count(*) from pg_roles where rolname like 'fence%')
         + (select count(*) from pg_database where datacl::text like '%fence%')";
-    assert_eq!(
-        admin.query_one(left, &[]).await.unwrap().get::<_, i64>(0),
-        0
-    );
+    assert_eq!(bed.sql(left).await, ["0"]);
     assert_eq!(attempt(&holder, WRITE).await, "ended");
     assert!(!is_fenced(&app).await);
-    shell.bed.install().await;
+    bed.install().await;
     assert!(is_fenced(&admin).await);
 }
 
@@ -290,7 +250,7 @@ impl Released {
 #[tokio::test]
 async fn a_released_gateway_survives_a_fence_upgrade() {
     let bed = Bed::on(Arc::new(start_server())).await;
-    let url = bed.server.url("postgres", &bed.database);
+    let url = bed.admin_url();
     let mut config = bed.postgres();
     config.guards[1].lock = TableLock::parse("stock/{id}").unwrap();
     uninstall(&config, Some(&url)).await.unwrap();
@@ -310,11 +270,7 @@ async fn a_released_gateway_survives_a_fence_upgrade() {
     assert!(remedy.contains("`gateway install`"), "{found:?}");
 
     install(&config, Some(&url)).await.unwrap();
-    let found = check(&config).await.unwrap();
-    assert!(
-        found.iter().all(|one| one.severity == Severity::Note),
-        "{found:?}"
-    );
+    assert_only_notes(&check(&config).await.unwrap());
     // The upgrade leaves marks and sessions unchanged, and the gateway of the earlier release keeps
     // working.
     assert_eq!(refused(old.execute(WRITE, &[]).await).0, "FN001");
@@ -349,30 +305,20 @@ impl Replication {
     /// server cannot create its own.
     async fn subscribe(&self, publication: &str) {
         let slot = "select pg_create_logical_replication_slot('s', 'pgoutput')";
-        let publisher = self.publisher.admin().await;
-        publisher.batch_execute(slot).await.unwrap();
+        self.publisher.sql(slot).await;
         let subscription = format!(
             "create subscription s connection 'host=127.0.0.1 port={} user=postgres dbname={}'
                publication {publication} with (create_slot = false, slot_name = 's')",
             self.publisher.server.port(),
             self.publisher.database
         );
-        let subscriber = self.subscriber.admin().await;
-        subscriber.batch_execute(&subscription).await.unwrap();
+        self.subscriber.sql(&subscription).await;
     }
 
     async fn arrives(&self, rows: &str) {
-        let subscriber = self.subscriber.admin().await;
+        let mut subscriber = self.subscriber.0.admin().await;
         let sql = "select coalesce(string_agg(v, ',' order by id), '') from orders";
-        until(async || {
-            subscriber
-                .query_one(sql, &[])
-                .await
-                .unwrap()
-                .get::<_, &str>(0)
-                == rows
-        })
-        .await;
+        until(async || subscriber.run(sql).await == [rows]).await;
     }
 }
 
@@ -403,26 +349,21 @@ async fn a_subscription_can_write_to_guarded_tables() {
 #[tokio::test]
 async fn the_remedy_for_an_all_tables_publication_works() {
     let both = Replication::new().await;
-    let (publisher, subscriber) = (both.publisher.admin().await, both.subscriber.admin().await);
+    let (publisher, subscriber) = (&both.publisher.0, &both.subscriber);
     publisher
-        .batch_execute("create publication everything for all tables")
-        .await
-        .unwrap();
-    let bare = "drop schema fence cascade; truncate orders, stock";
-    subscriber.batch_execute(bare).await.unwrap();
+        .sql("create publication everything for all tables")
+        .await;
+    subscriber
+        .sql("drop schema fence cascade; truncate orders, stock")
+        .await;
     let found = check(&both.publisher.postgres()).await.unwrap();
     let named = found.iter().find(|one| one.what.ends_with(": everything"));
     let remedy = named.and_then(|one| one.remedy.as_deref());
-    subscriber.batch_execute(remedy.unwrap()).await.unwrap();
+    subscriber.sql(remedy.unwrap()).await;
     both.subscribe("everything").await;
     both.arrives("start,start").await;
-    let gateway = both.publisher.gateway().await;
-    let app = both
-        .publisher
-        .holder(gateway.address, &[("orders/1", 5)])
-        .await;
-    app.batch_execute("update orders set v = 'fenced'")
-        .await
-        .unwrap();
+    let gateway = publisher.gateway().await;
+    let mut app = publisher.holder(gateway.address, &[("orders/1", 5)]).await;
+    app.run("update orders set v = 'fenced'").await;
     both.arrives("fenced,fenced").await;
 }

@@ -1,10 +1,7 @@
 //! A first installation stops if it would break somebody's `pg_dump`.
 
-use std::process::Command;
-
 use super::installing::bare_bed;
-use crate::common::Bed;
-use crate::processes::gateway;
+use crate::common::{Bed, run_gateway};
 
 const FLAG: &str = "--backups-prepared";
 const EXCLUSIONS: [&str; 2] = ["--exclude-schema=fence", "--exclude-schema=fence_api"];
@@ -16,23 +13,19 @@ async fn prepare(sql: &str) -> Bed {
         "drop role scram_user, md5_user; revoke all on all tables in schema public from public;
          grant select on all tables in schema public to app; {sql}"
     );
-    bed.admin().await.batch_execute(&sql).await.unwrap();
-    let text = bed.config_text();
-    let (server, _) = text.split_once("[[guard]]").unwrap();
-    let text = format!("{server}[cell]\nclient_config = 'client.toml'");
-    std::fs::write(bed.dir.path().join("gateway.toml"), text).unwrap();
+    bed.sql(&sql).await;
     bed
 }
 
-fn install(bed: &Bed, flags: &[&str]) -> (Option<i32>, String) {
-    let url = bed.server.url("postgres", &bed.database);
-    gateway(bed, &[&["install", "--admin", &url], flags].concat())
+fn gateway(bed: &Bed, arguments: &[&str]) -> (Option<i32>, String) {
+    run_gateway(arguments, &bed.settings().without("guard").write(&bed.dir))
 }
 
-fn can_dump(bed: &Bed, role: &str, flags: &[&str]) -> bool {
-    let mut dump = Command::new(lockd_testbed::postgres::programs().unwrap().join("pg_dump"));
-    dump.args(flags).arg(bed.server.url(role, &bed.database));
-    dump.output().unwrap().status.success()
+fn install(bed: &Bed, flags: &[&str]) -> (Option<i32>, String) {
+    gateway(
+        bed,
+        &[&["install", "--admin", &bed.admin_url()], flags].concat(),
+    )
 }
 
 /// Asserts that `install` and its printed script stop for exactly these roles.
@@ -61,13 +54,13 @@ async fn only_a_first_install_stops_for_a_backup() {
         create role partial login; grant select on orders to partial";
     let bed = prepare(roles).await;
     assert_stops(&bed, "app, \"by role\"").await;
-    assert!(can_dump(&bed, "app", &[]));
+    assert!(bed.can_dump("app", &[]));
     for flags in [&[FLAG][..], &[]] {
         let (code, said) = install(&bed, flags);
         assert_eq!(code, Some(0), "{said}");
     }
-    assert!(!can_dump(&bed, "app", &[]));
-    assert!(can_dump(&bed, "app", &EXCLUSIONS));
+    assert!(!bed.can_dump("app", &[]));
+    assert!(bed.can_dump("app", &EXCLUSIONS));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,5 +76,5 @@ async fn backups_that_keep_working_do_not_stop_the_install() {
     let bed = prepare(roles).await;
     let (code, said) = install(&bed, &[]);
     assert_eq!(code, Some(0), "{said}");
-    assert!(can_dump(&bed, "backup", &[]) && can_dump(&bed, "postgres", &[]));
+    assert!(bed.can_dump("backup", &[]) && bed.can_dump("postgres", &[]));
 }

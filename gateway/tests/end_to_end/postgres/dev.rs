@@ -10,7 +10,8 @@ use lockd_testbed::process::Process;
 use lockd_testbed::{Server, postgres};
 
 use crate::common::trial::Trial;
-use crate::common::{Bed, PATIENCE, connect, run_gateway};
+use crate::common::{Connection, Database, Fixture, GatewayConfig, PATIENCE, run_gateway};
+use crate::scenarios::commands::expect_gateway;
 
 const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
 
@@ -79,9 +80,8 @@ fn finish(mut process: Process, line: &str) -> Output {
 }
 
 async fn column(server: &Server, query: &str) -> Vec<String> {
-    let admin = connect(&server.url("postgres", "postgres")).await;
-    let rows = admin.query(query, &[]).await.unwrap();
-    rows.iter().map(|row| row.get(0)).collect()
+    let admin = Connection::open(&server.url("postgres", "postgres")).await;
+    admin.unwrap().run(query).await
 }
 
 #[tokio::test]
@@ -103,11 +103,8 @@ async fn an_unchanged_program_is_fenced_in_each_run_and_uninstall_leaves_nothing
         paused.resume().unwrap();
         let late = finish(paused, "insert into notes values ('late');");
         assert!(!late.status.success(), "{late:?}");
-        let request = connect(&gateway.url).await;
-        request
-            .batch_execute("insert into notes values ('request')")
-            .await
-            .unwrap();
+        let mut request = Connection::open(&gateway.url).await.unwrap();
+        request.run("insert into notes values ('request')").await;
         let notes = column(&server, "delete from notes returning note").await;
         assert_eq!(notes, ["first", "next", "request"]);
         let said = gateway.stop();
@@ -121,10 +118,7 @@ async fn an_unchanged_program_is_fenced_in_each_run_and_uninstall_leaves_nothing
         }
         assert!(said.contains("--uninstall"), "{said}");
     }
-    let removed = dev(&server.url("postgres", "postgres"))
-        .arg("--uninstall")
-        .output();
-    assert!(removed.unwrap().status.success());
+    assert_eq!(clean_up(&server.url("postgres", "postgres")).0, Some(0));
     assert_eq!(column(&server, INVENTORY).await, before);
 }
 
@@ -193,17 +187,13 @@ fn the_console_shows_the_fence_and_breaks_locks_of_a_foreground_and_a_background
 
 #[tokio::test]
 async fn dev_without_rules_leaves_an_installed_fence_alone() {
-    let bed = Bed::new().await;
-    let refused = spawn(&mut dev(&bed.server.url("postgres", &bed.database)));
+    let bed = Fixture::new(Database::Postgres).await;
+    let refused = spawn(&mut dev(&bed.admin_url()));
     let refused = refused.output(PATIENCE).unwrap();
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("already has a fence"), "{said}");
-    let written = bed
-        .bypass()
-        .await
-        .batch_execute("update orders set v = 'x'")
-        .await;
-    assert_eq!(crate::common::refused(written).0, "FN002");
+    let mut app = bed.app(bed.server.address()).await;
+    assert_eq!(app.refusal("update orders set v = 'x'").await.code, "FN002");
 }
 
 #[tokio::test]
@@ -246,14 +236,9 @@ async fn dev_removes_no_fence_that_is_in_use_or_that_install_has_adopted() {
 
     // Even with the trial's own role, the fence is no longer the trial's.
     let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("gateway.toml");
-    let text = format!(
-        "listen = '127.0.0.1:0'\n[postgres]\nurl = '{url}'\n[cell]\nclient_config = 'client.toml'"
-    );
-    std::fs::write(&file, text).unwrap();
+    let file = GatewayConfig::new(&url).write(&directory);
     // The trial has not asked about backups, so this counts as the first installation.
-    let admin = connect(&url).await;
-    admin.batch_execute("create user backup").await.unwrap();
+    column(&server, "create user backup").await;
     assert_eq!(run_gateway(&["install"], &file).0, Some(1));
     let prepared = ["install", "--backups-prepared"];
     assert_eq!(run_gateway(&prepared, &file).0, Some(0));
@@ -263,16 +248,15 @@ async fn dev_removes_no_fence_that_is_in_use_or_that_install_has_adopted() {
         "{said}"
     );
 
-    let (code, said) = run_gateway(&["uninstall"], &file);
-    let is_noted = said.contains("still connected (postgres at 127.0.0.1)");
-    assert!(code == Some(0) && is_noted, "{said}");
+    let note = "still connected (postgres at 127.0.0.1)";
+    expect_gateway(&["uninstall"], &file, 0, note);
     trial.stop();
 }
 
 #[tokio::test]
 async fn dev_recognises_a_released_trial_by_its_role() {
     let bed = super::installing::bare_bed().await;
-    let (admin, url) = (bed.admin().await, bed.server.url("postgres", &bed.database));
+    let (admin, url) = (bed.admin().await, bed.admin_url());
     let by_install = include_str!("../released/postgres_0.4.0.sql");
     let by_trial = by_install.replace("'fence_gateway'", "'postgres'");
     for (scripts, code) in [(&[&*by_trial][..], 0), (&[&by_trial, by_install], 2)] {

@@ -1,7 +1,5 @@
 //! The fence on a hosted server, whose administrator is no superuser.
 
-use std::process::Command;
-
 use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
@@ -11,6 +9,7 @@ use lockd_testbed::manual::blocks;
 use super::installing::{bare_bed, problems};
 use super::old_fences::RELEASED;
 use crate::common::{Bed, connect, refused};
+use crate::scenarios::commands::{postgres_tool, succeed};
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
 const WRITE: &str = "update orders set v = 'x'";
@@ -23,15 +22,14 @@ pub(super) async fn hosted() -> (Bed, String) {
     let rights = rights.replace("shop", &bed.database);
     let tables = "alter table orders owner to boss; alter table stock owner to boss";
     let sql = format!("create role boss login; {rights} {tables}");
-    bed.admin().await.batch_execute(&sql).await.unwrap();
+    bed.sql(&sql).await;
     let url = bed.server.url("boss", &bed.database);
     (bed, url)
 }
 
 async fn holds(bed: &Bed, condition: &str) -> bool {
-    let query = format!("select {condition}");
-    let row = bed.admin().await.query_one(&query, &[]).await;
-    row.unwrap().get(0)
+    let answer = bed.sql(&format!("select {condition}")).await;
+    answer[0] == "t"
 }
 
 #[tokio::test]
@@ -46,7 +44,7 @@ async fn administrator_upgrades_each_released_fence_and_removes_its_rule() {
             script = format!("{join} {script}; revoke fence_owner from boss");
             // That release also needed a right for which later ones accept pg_monitor.
             let right = "grant pg_read_all_stats to boss with admin option";
-            bed.admin().await.batch_execute(right).await.unwrap();
+            bed.sql(right).await;
         }
         boss.batch_execute(&script).await.unwrap();
         install(&config, Some(&url)).await.unwrap();
@@ -79,7 +77,7 @@ async fn administrator_keeps_the_admin_option_that_a_major_upgrade_needs() {
     config.password = Some("secret".into());
     install(&config, Some(&url)).await.unwrap();
     let demote = "alter role boss nocreaterole";
-    bed.admin().await.batch_execute(demote).await.unwrap();
+    bed.sql(demote).await;
     for role in ["fence_owner", "fence_gateway"] {
         let option = format!("pg_has_role('boss', '{role}', 'member with admin option')");
         assert!(holds(&bed, &option).await, "{role}");
@@ -98,8 +96,7 @@ async fn administrator_keeps_the_admin_option_that_a_major_upgrade_needs() {
 async fn a_fence_that_was_installed_repeatedly_can_be_dumped_and_restored() {
     let (bed, url) = hosted().await;
     let (boss, admin) = (connect(&url).await, bed.admin().await);
-    let superuser = bed.server.url("postgres", &bed.database);
-    let programs = lockd_testbed::postgres::programs().unwrap();
+    let superuser = bed.admin_url();
     for (copy, installer) in [("by_superuser", &superuser), ("by_boss", &url)] {
         for _ in 0..2 {
             boss.batch_execute(RELEASED[4]).await.unwrap();
@@ -111,14 +108,12 @@ async fn a_fence_that_was_installed_repeatedly_can_be_dumped_and_restored() {
         let create = format!("create database {copy}");
         admin.batch_execute(&create).await.unwrap();
         let file = bed.dir.path().join(copy);
-        let mut dump = Command::new(programs.join("pg_dump"));
+        let mut dump = postgres_tool("pg_dump");
         dump.args(["--format=custom", &superuser, "--file"]);
-        let mut restore = Command::new(programs.join("pg_restore"));
+        let mut restore = postgres_tool("pg_restore");
         restore.args(["--dbname", &bed.server.url("postgres", copy)]);
-        for mut command in [dump, restore] {
-            let output = command.arg(&file).output().unwrap();
-            assert!(output.status.success(), "{output:?}");
-        }
+        succeed(dump.arg(&file));
+        succeed(restore.arg(&file));
         // The next round needs a fence of which `boss` owns all parts.
         uninstall(&bed.postgres(), Some(&superuser)).await.unwrap();
         let drop = format!("drop database {copy}");

@@ -3,20 +3,21 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 
 use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
-use gateway::config::{Config, PostgresConfig, Upstream, UpstreamTls};
+use gateway::config::UpstreamTls;
 use gateway::net::upstream::InstallError;
 use gateway::telemetry::findings::{Finding, Severity};
 
 use crate::common::{
-    Bed, certificate, connect, refused, start_server, start_server_with, try_connect,
+    Bed, Database, Fixture, certificate, refused, run_gateway, start_server, start_server_with,
+    until,
 };
-use crate::processes::gateway;
+use crate::postgres::schema::{assert_no_problem, parsed, rule, settings_with};
+use crate::scenarios::commands::{expect_gateway, postgres_tool, succeed};
 
 pub(super) fn problems(findings: &[Finding]) -> Vec<&str> {
     let problems = findings
@@ -33,11 +34,9 @@ fn remedies(findings: &[Finding]) -> String {
 
 /// Builds a test database on a private server, without the fence and its roles.
 pub(super) async fn bare_bed() -> Bed {
-    let bed = Bed::on(Arc::new(start_server())).await;
-    let url = bed.server.url("postgres", &bed.database);
-    let left = uninstall(&bed.postgres(), Some(&url)).await.unwrap();
-    assert_eq!(left, []);
-    bed
+    let bed = Fixture::alone(Database::Postgres).await;
+    assert_eq!(bed.uninstall_fence().await, []);
+    Bed(bed)
 }
 
 /// Extracts the SQL statement that an error message suggests at its end.
@@ -49,13 +48,10 @@ fn advice(message: &str) -> String {
 #[tokio::test]
 async fn a_non_superuser_is_told_each_missing_privilege() {
     let bed = bare_bed().await;
-    let superuser = bed.admin().await;
+    let mut superuser = bed.0.admin().await;
     let version = "select current_setting('server_version_num')::int / 10000";
-    let version: i32 = superuser.query_one(version, &[]).await.unwrap().get(0);
-    superuser
-        .batch_execute("create role boss login")
-        .await
-        .unwrap();
+    let version = superuser.number(version).await;
+    superuser.run("create role boss login").await;
     let mut config = bed.postgres();
     config.password = Some("it's\\$lockd$".into());
     let url = bed.server.url("boss", &bed.database);
@@ -67,7 +63,7 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
                 assert!(message.contains("lists all rights"), "{message}");
                 let statement = advice(&message);
                 assert!(!advised.contains(&statement), "{message}");
-                superuser.batch_execute(&statement).await.unwrap();
+                superuser.run(&statement).await;
                 advised.push(statement);
             }
             Err(error) => panic!("{error}"),
@@ -97,9 +93,8 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
     install(&config, Some(&url)).await.unwrap();
     let members = "select count(*) from pg_auth_members
         where roleid = 'fence_owner'::regrole and not admin_option";
-    let members: i64 = superuser.query_one(members, &[]).await.unwrap().get(0);
-    assert_eq!(members, 0);
-    assert_eq!(problems(&check(&config).await.unwrap()), Vec::<&str>::new());
+    assert_eq!(superuser.number(members).await, 0);
+    assert_no_problem(&config).await;
 
     let gateway = bed.gateway().await;
     let app = bed.app(&gateway).await;
@@ -110,8 +105,7 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
     uninstall(&config, Some(&url)).await.unwrap();
     bed.bypass().await.batch_execute(write).await.unwrap();
     let roles = "select count(*) from pg_roles where rolname like 'fence%'";
-    let roles: i64 = superuser.query_one(roles, &[]).await.unwrap().get(0);
-    assert_eq!(roles, 0);
+    assert_eq!(superuser.number(roles).await, 0);
 }
 
 #[tokio::test]
@@ -125,18 +119,18 @@ async fn an_uninstall_with_too_many_tables_names_a_way_that_works() {
           end if;
         end $$;
         create event trigger limit_locks on sql_drop execute function limit_locks()";
-    bed.admin().await.batch_execute(limit).await.unwrap();
-    let (config, url) = (bed.postgres(), bed.server.url("postgres", &bed.database));
+    bed.sql(limit).await;
+    let (config, url) = (bed.postgres(), bed.admin_url());
     let Err(InstallError::Missing(message)) = uninstall(&config, Some(&url)).await else {
         panic!("the error has no remedy");
     };
-    assert_eq!(problems(&check(&config).await.unwrap()), Vec::<&str>::new());
+    assert_no_problem(&config).await;
 
     let script = bed.dir.path().join("unguard.sql");
     fs::write(&script, message.lines().next_back().unwrap()).unwrap();
-    let mut psql = Command::new(lockd_testbed::postgres::programs().unwrap().join("psql"));
+    let mut psql = postgres_tool("psql");
     psql.args(["-Xq", "-v", "ON_ERROR_STOP=1", &url, "-f"]);
-    assert!(psql.arg(script).output().unwrap().status.success());
+    succeed(psql.arg(script));
     assert_eq!(uninstall(&config, Some(&url)).await.unwrap(), []);
 }
 
@@ -145,16 +139,10 @@ async fn install_and_check_name_the_roles_whose_dumps_change() {
     let bed = bare_bed().await;
     let roles = "revoke all on free from public; grant select on free to app;
         create role reader login in role pg_read_all_data";
-    bed.admin().await.batch_execute(roles).await.unwrap();
-    let dumps = |role, flags: &[&str]| {
-        let programs = lockd_testbed::postgres::programs().unwrap();
-        let mut dump = Command::new(programs.join("pg_dump"));
-        dump.args(flags).arg(bed.server.url(role, &bed.database));
-        dump.output().unwrap().status.success()
-    };
-    assert!(dumps("app", &[]) && !dumps("md5_user:pencil", &[]));
+    bed.sql(roles).await;
+    assert!(bed.can_dump("app", &[]) && !bed.can_dump("md5_user:pencil", &[]));
 
-    let (config, url) = (bed.postgres(), bed.server.url("postgres", &bed.database));
+    let (config, url) = (bed.postgres(), bed.admin_url());
     for found in [
         install(&config, Some(&url)).await.unwrap(),
         check(&config).await.unwrap(),
@@ -163,8 +151,8 @@ async fn install_and_check_name_the_roles_whose_dumps_change() {
             assert!(found.iter().any(|it| it.what.ends_with(end)), "{found:?}");
         }
     }
-    assert!(!dumps("app", &[]) && dumps("app", &["--exclude-schema=fence"]));
-    assert!(dumps("reader", &[]));
+    assert!(!bed.can_dump("app", &[]) && bed.can_dump("app", &["--exclude-schema=fence"]));
+    assert!(bed.can_dump("reader", &[]));
 }
 
 /// MD5 is unavailable where the server's OpenSSL runs in FIPS mode.
@@ -172,7 +160,7 @@ async fn install_and_check_name_the_roles_whose_dumps_change() {
 async fn a_server_that_computes_no_md5_takes_the_fence() {
     let bed = Bed::new().await;
     let without = "alter function md5(text) rename to md5_of_text";
-    bed.admin().await.batch_execute(without).await.unwrap();
+    bed.sql(without).await;
     bed.install().await;
     bed.guard("orders", "orders/{id}").await;
     let gateway = bed.gateway().await;
@@ -204,7 +192,7 @@ async fn the_trigger_privilege_is_reported_with_a_remedy() {
     let found = check(&config).await.unwrap();
     assert!(problems(&found)[0].starts_with("public.orders is not under guard"));
 
-    let url = bed.server.url("postgres", &bed.database);
+    let url = bed.admin_url();
     let revoke = "revoke trigger on public.orders from app;";
     for found in [
         install(&config, Some(&url)).await.unwrap(),
@@ -222,52 +210,45 @@ async fn the_trigger_privilege_is_reported_with_a_remedy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn install_errors_name_the_misspelt_object() {
     let bed = Bed::new().await;
-    let file = bed.dir.path().join("gateway.toml");
-    let right = bed.config_text();
-    let database = format!("/{}\"", bed.database);
-    for (from, to, role, named) in [
+    let misspelt =
+        |table| settings_with(&bed, &(rule(table, "orders/%") + &rule("stock", "stock/%")));
+    let elsewhere = bed
+        .settings()
+        .with_url(&bed.server.url("fence_gateway", "shpo"));
+    for (settings, role, named) in [
         (
-            "public.orders",
-            "public.ordres",
+            misspelt("public.ordres"),
             "postgres",
             "there is no table public.ordres",
         ),
         (
-            "public.orders",
-            "pubic.orders",
+            misspelt("pubic.orders"),
             "postgres",
             "there is no table pubic.orders",
         ),
+        (elsewhere, "postgres", "database \"shpo\" does not exist"),
         (
-            &database,
-            "/shpo\"",
-            "postgres",
-            "database \"shpo\" does not exist",
+            bed.settings(),
+            "postgras",
+            "role \"postgras\" does not exist",
         ),
-        ("", "", "postgras", "role \"postgras\" does not exist"),
-        ("", "", "app", "grant create on database"),
+        (bed.settings(), "app", "grant create on database"),
     ] {
-        assert!(right.contains(from), "{from}");
-        fs::write(&file, right.replacen(from, to, 1)).unwrap();
         let url = bed.server.url(role, &bed.database);
-        let (code, text) = gateway(&bed, &["install", "--admin", &url]);
+        let (code, text) = run_gateway(&["install", "--admin", &url], &settings.write(&bed.dir));
         assert!(code != Some(0) && text.contains(named), "{named}: {text}");
         assert!(!text.contains("run `gateway install`"), "{text}");
     }
     // The failed installs have left nothing behind.
-    fs::write(&file, right).unwrap();
-    assert_eq!(gateway(&bed, &["check"]).0, Some(0));
+    expect_gateway(&["check"], &bed.settings().write(&bed.dir), 0, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_notes_a_missing_client_configuration() {
     let bed = Bed::new().await;
-    let right = bed.config_text();
-    let wrong = right.replace("client.toml", "cilent.toml");
-    for (config, is_noted) in [(right, false), (wrong, true)] {
-        fs::write(bed.dir.path().join("gateway.toml"), config).unwrap();
-        let (code, text) = gateway(&bed, &["check"]);
-        assert_eq!(code, Some(0), "{text}");
+    for (cell, is_noted) in [("client.toml", false), ("cilent.toml", true)] {
+        let file = bed.settings().with_cell(Path::new(cell)).write(&bed.dir);
+        let text = expect_gateway(&["check"], &file, 0, "");
         assert_eq!(text.contains("would not start"), is_noted, "{text}");
     }
 }
@@ -275,15 +256,15 @@ async fn check_notes_a_missing_client_configuration() {
 #[tokio::test(flavor = "multi_thread")]
 async fn version_and_check_name_the_build_and_the_fence() {
     let bed = Bed::new().await;
-    fs::write(bed.dir.path().join("gateway.toml"), bed.config_text()).unwrap();
+    let file = bed.settings().write(&bed.dir);
     let program = concat!("gateway ", env!("CARGO_PKG_VERSION"));
-    let (_, version) = gateway(&bed, &["--version"]);
+    let (_, version) = run_gateway(&["--version"], &file);
     let first_lines = format!("{program}\ncommit: ");
     assert!(version.starts_with(&first_lines), "{version}");
     let mut lines = version.lines();
     let fence = lines.find_map(|line| line.strip_prefix("fence in PostgreSQL: "));
     let fence = format!(", for fence {}\n", fence.unwrap());
-    let (_, text) = gateway(&bed, &["check"]);
+    let (_, text) = run_gateway(&["check"], &file);
     assert!(text.contains(program) && text.contains(&fence), "{text}");
     assert!(!text.contains("this database has"), "{text}");
 
@@ -292,32 +273,21 @@ async fn version_and_check_name_the_build_and_the_fence() {
                  alter function fence.is_guarded() owner to fence_owner;
                  revoke all on function fence.is_guarded() from public;
                  grant execute on function fence.is_guarded() to fence_gateway";
-    let root = connect(&bed.server.url("postgres", &bed.database)).await;
-    root.batch_execute(later).await.unwrap();
-    let (code, text) = gateway(&bed, &["check"]);
-    assert!(code == Some(0) && text.contains("revision 999"), "{text}");
-}
-
-/// Returns the test configuration with another database role for the gateway.
-fn with_role(bed: &Bed, role: &str) -> PostgresConfig {
-    let text = bed
-        .config_text()
-        .replace("fence_gateway@", &format!("{role}@"));
-    let config = Config::parse(Path::new("gateway.toml"), &text).unwrap();
-    match config.upstream {
-        Upstream::Postgres(postgres) => postgres,
-        _ => panic!("not PostgreSQL"),
-    }
+    bed.sql(later).await;
+    expect_gateway(&["check"], &file, 0, "revision 999");
 }
 
 #[tokio::test]
 async fn the_role_of_a_second_gateway_leaves_the_first_one_in() {
     let bed = Bed::on(Arc::new(start_server())).await;
-    let (first, second) = (bed.postgres(), with_role(&bed, "second"));
-    let url = bed.server.url("postgres", &bed.database);
+    let second = bed
+        .settings()
+        .with_url(&bed.server.url("second", &bed.database));
+    let (first, second) = (bed.postgres(), parsed(&bed, &second));
+    let url = bed.admin_url();
     install(&second, Some(&url)).await.unwrap();
     for config in [&first, &second] {
-        assert_eq!(problems(&check(config).await.unwrap()), Vec::<&str>::new());
+        assert_no_problem(config).await;
     }
     let gateway = bed.gateway().await;
     bed.holder(gateway.address, &[("orders/1", 5)]).await;
@@ -339,7 +309,7 @@ async fn bed_with_tls(certificate: Vec<u8>, key: Vec<u8>) -> Bed {
     let bed = Bed::on(Arc::new(server)).await;
     let role = "create role encrypted superuser login;
         create role bound superuser login password 'pencil'";
-    bed.admin().await.batch_execute(role).await.unwrap();
+    bed.sql(role).await;
     bed
 }
 
@@ -382,15 +352,13 @@ async fn admin_connection_uses_the_tls_mode_of_its_url() {
         assert_eq!(done.is_ok(), works, "{query}: {done:?}");
     }
     // The gateway's own connection also follows the TLS settings of its URL.
-    let text = bed.config_text().replace("fence_gateway@", "encrypted@");
-    let address = format!("/{}\"", bed.database);
-    let encrypted = format!("/{}{}\"", bed.database, verify(&files.certificate));
-    for (text, works) in [(text.replace(&address, &encrypted), true), (text, false)] {
-        let config = Config::parse(Path::new("/gateway.toml"), &text).unwrap();
-        let Upstream::Postgres(config) = config.upstream else {
-            panic!("not PostgreSQL")
-        };
-        assert_eq!(check(&config).await.is_ok(), works, "{text}");
+    let url = bed.server.url("encrypted", &bed.database);
+    for (url, works) in [
+        (url.clone() + &verify(&files.certificate), true),
+        (url, false),
+    ] {
+        let config = parsed(&bed, &bed.settings().with_url(&url));
+        assert_eq!(check(&config).await.is_ok(), works, "{url}");
     }
 }
 
@@ -402,42 +370,25 @@ async fn tls_require_accepts_a_version_1_certificate() {
     let mut config = bed.postgres();
     config.tls = UpstreamTls::Require;
     config.user = "encrypted".into();
-    let admin = bed.admin().await;
     for version in ["TLSv1.3", "TLSv1.2"] {
         let limit = format!("alter system set ssl_max_protocol_version = '{version}'");
-        admin.batch_execute(&limit).await.unwrap();
-        admin
-            .batch_execute("select pg_reload_conf()")
-            .await
-            .unwrap();
-        let show = "show ssl_max_protocol_version";
-        crate::common::until(async || {
-            let fresh = connect(&bed.server.url("postgres", &bed.database)).await;
-            fresh.query_one(show, &[]).await.unwrap().get::<_, &str>(0) == version
-        })
-        .await;
+        bed.sql(&limit).await;
+        bed.sql("select pg_reload_conf()").await;
+        until(async || bed.sql("show ssl_max_protocol_version").await == [version]).await;
         check(&config).await.unwrap();
     }
-    assert!(
-        try_connect(&bed.server.url("encrypted", &bed.database))
-            .await
-            .is_err()
-    );
+    assert!(bed.log_in("encrypted", bed.server.address()).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_is_never_taken_for_a_host() {
     let bed = Bed::new().await;
-    let file = bed.dir.path().join("gateway.toml");
     let address = format!("127.0.0.1:{}/{}", bed.server.port(), bed.database);
     let url = format!("postgres://postgres:secret@island/w#rd%1@{address}");
-    fs::write(&file, bed.config_text()).unwrap();
-    let (code, by_flag) = gateway(&bed, &["install", "--admin", &url]);
-    assert_eq!(code, Some(2), "{by_flag}");
-    let right = bed.server.url("fence_gateway", &bed.database);
-    fs::write(&file, bed.config_text().replace(&right, &url)).unwrap();
-    let (code, by_file) = gateway(&bed, &["check"]);
-    assert_eq!(code, Some(2), "{by_file}");
+    let file = bed.settings().write(&bed.dir);
+    let by_flag = expect_gateway(&["install", "--admin", &url], &file, 2, "");
+    bed.settings().with_url(&url).write(&bed.dir);
+    let by_file = expect_gateway(&["check"], &file, 2, "");
     for text in [by_flag, by_file] {
         assert!(text.contains("%40 for @"), "{text}");
         assert!(!text.contains("island") && !text.contains("w#rd"), "{text}");

@@ -6,16 +6,17 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use gateway::backend::postgres::check::check;
-use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Policy;
 use tokio_postgres::Client;
 
-use crate::common::{Bed, run_gateway, start_server, start_server_with, until};
+use crate::common::{Bed, start_server, start_server_with, until};
 use crate::postgres::administration::{RELEASED, Released};
-use crate::postgres::old_fences::OLDEST_SERVED;
+use crate::postgres::installing::bare_bed;
+use crate::postgres::old_fences::{OLDEST_SERVED, install_released};
 use crate::postgres::schema::{
-    assert_no_problem, code, installed, parsed, rule, run, text_with, try_install, write_config,
+    assert_no_problem, code, installed, parsed, rule, run, settings_with, try_install, with_rules,
 };
+use crate::scenarios::commands::{expect_gateway, postgres_tool};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
@@ -40,9 +41,8 @@ async fn installs_beside_writers_and_a_dump_abort_nothing() {
     let history = "create table history as select repeat('x', 100) from generate_series(1, 20000)";
     run(&admin, history).await;
     // The dump's output is never read, so it keeps its locks on all tables, the fence's too.
-    let programs = lockd_testbed::postgres::programs().unwrap();
-    let mut dump = Command::new(programs.join("pg_dump"));
-    dump.arg(bed.server.url("postgres", &bed.database));
+    let mut dump = postgres_tool("pg_dump");
+    dump.arg(bed.admin_url());
     let mut dump = dump.stdout(Stdio::piped()).spawn().unwrap();
     let locked = "select from pg_locks l join pg_stat_activity a using (pid)
         where a.datname = current_database() and a.application_name = 'pg_dump'
@@ -102,13 +102,11 @@ async fn install_waits_only_for_tables_that_change() {
     run(&app, &format!("begin; {WRITE}")).await;
     installed(&bed, &(rule("orders", "orders/%") + &rule("free", "a"))).await;
 
-    let text = text_with(&bed, &rule("orders", "orders/{id}"));
-    let url = bed.server.url("postgres", &bed.database);
+    let settings = settings_with(&bed, &rule("orders", "orders/{id}"));
+    let url = bed.admin_url();
     let mut install = Command::new(env!("CARGO_BIN_EXE_gateway"));
     install.args(["install", "--admin", &url, "--config"]);
-    install
-        .arg(write_config(&bed, &text))
-        .env_remove("RUST_LOG");
+    install.arg(settings.write(&bed.dir)).env_remove("RUST_LOG");
     install.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut install = install.spawn().unwrap();
     let mut said = BufReader::new(install.stderr.take().unwrap()).lines();
@@ -121,7 +119,7 @@ async fn install_waits_only_for_tables_that_change() {
     assert!(waiting.contains("(app, billing)"), "{waiting}");
     run(&app, &format!("{WRITE}; commit")).await;
     assert!(install.wait().unwrap().success());
-    assert_no_problem(&parsed(&bed, &text)).await;
+    assert_no_problem(&parsed(&bed, &settings)).await;
 }
 
 #[tokio::test]
@@ -129,8 +127,7 @@ async fn several_first_installs_at_once_all_succeed() {
     let server = Arc::new(start_server());
     let (one, two) = (Bed::on(Arc::clone(&server)).await, Bed::on(server).await);
     for bed in [&one, &two] {
-        let url = bed.server.url("postgres", &bed.database);
-        uninstall(&bed.postgres(), Some(&url)).await.unwrap();
+        bed.uninstall_fence().await;
     }
     let (orders, stock) = (rule("orders", "orders/{id}"), rule("stock", "stock/%"));
     let configs = tokio::join!(
@@ -149,7 +146,7 @@ async fn a_failed_install_changes_nothing() {
     let odd = "create view seen as table free; create table heir () inherits (free);
         create table measured (id float8); create table first (id int);
         grant all on first to public";
-    run(&bed.admin().await, odd).await;
+    bed.sql(odd).await;
     for (table, reason) in [
         ("missing", "there is no table public.missing"),
         ("seen", "public.seen is a view"),
@@ -157,7 +154,7 @@ async fn a_failed_install_changes_nothing() {
         ("measured", "double precision"),
     ] {
         let rules = rule("first", "a") + &rule(table, "b/{id}");
-        let refusal = try_install(&bed, &parsed(&bed, &text_with(&bed, &rules))).await;
+        let refusal = try_install(&bed, &with_rules(&bed, &rules)).await;
         let refusal = refusal.unwrap_err().to_string();
         assert!(refusal.contains(reason), "{refusal}");
         run(&bed.bypass().await, "insert into first values (1)").await;
@@ -167,7 +164,7 @@ async fn a_failed_install_changes_nothing() {
 #[tokio::test]
 async fn observing_cannot_switch_off_other_rules() {
     let bed = Bed::new().await;
-    let mut other = parsed(&bed, &text_with(&bed, &rule("free", "free/%")));
+    let mut other = with_rules(&bed, &rule("free", "free/%"));
     other.policy = Policy::Observe;
     let refusal = try_install(&bed, &other).await.unwrap_err().to_string();
     assert!(refusal.contains("public.orders, public.stock"), "{refusal}");
@@ -194,7 +191,7 @@ async fn another_gateways_password_is_never_changed() {
     first.password = Some("first".into());
     try_install(&shop, &first).await.unwrap();
 
-    let same_database = parsed(&shop, &text_with(&shop, &rule("free", "free/%")));
+    let same_database = with_rules(&shop, &rule("free", "free/%"));
     let billing = Bed::on(server).await;
     for (bed, mut config) in [(&shop, same_database), (&billing, billing.postgres())] {
         config.password = Some("second".into());
@@ -219,8 +216,7 @@ async fn a_password_blocked_by_a_detached_table_names_unguard() {
     let events = "create table events (id int) partition by list (id);
         create table e3 partition of events for values in (3)";
     admin.batch_execute(events).await.unwrap();
-    let rules = rule("events", "events/%") + "[cell]";
-    let mut config = parsed(&bed, &bed.config_text().replace("[cell]", &rules));
+    let mut config = parsed(&bed, &bed.settings().with_guard("events", "events/%"));
     config.password = Some("first".into());
     try_install(&bed, &config).await.unwrap();
     let detach = "alter table events detach partition e3";
@@ -240,21 +236,18 @@ async fn a_password_blocked_by_a_detached_table_names_unguard() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_admin_url_of_another_place_stops_both_commands() {
     let (bed, copy) = (Bed::new().await, Bed::on(Arc::new(start_server())).await);
-    let file = write_config(&bed, &bed.config_text());
+    let file = bed.settings().write(&bed.dir);
     let (port, database) = (bed.server.port(), &bed.database);
     for url in [
         copy.server.url("postgres", database),
         bed.server.url("postgres", "staging"),
     ] {
         for command in ["install", "uninstall"] {
-            let (exit, said) = run_gateway(&[command, "--admin", &url], &file);
-            assert!(exit == Some(2) && said.contains("names another"), "{said}");
+            expect_gateway(&[command, "--admin", &url], &file, 2, "names another");
         }
     }
     assert_eq!(code(&bed.bypass().await, WRITE).await, "FN002");
-    let admin = bed.admin().await;
-    let socket = admin.query_one("show unix_socket_directories", &[]).await;
-    let socket: String = socket.unwrap().get(0);
+    let socket = bed.sql("show unix_socket_directories").await.remove(0);
     for url in [
         format!("postgres://postgres@localhost:{port}/{database}"),
         format!("postgres://postgres@127.0.0.1:{port}"),
@@ -262,21 +255,15 @@ async fn an_admin_url_of_another_place_stops_both_commands() {
         format!("postgres://postgres@/{database}?host={socket}"),
         format!("host={socket} port={port} user=postgres"),
     ] {
-        let (exit, said) = run_gateway(&["install", "--admin", &url], &file);
-        assert_eq!(exit, Some(0), "{url}: {said}");
+        expect_gateway(&["install", "--admin", &url], &file, 0, "");
     }
 }
 
 /// Upgrades a released fence while its gateway admits holders, and while holders write.
 async fn upgrade_under_load(released: &str, revision: u32) {
-    let bed = Bed::on(Arc::new(start_server())).await;
-    let url = bed.server.url("postgres", &bed.database);
-    uninstall(&bed.postgres(), Some(&url)).await.unwrap();
-    let admin = bed.admin().await;
-    run(&admin, &released.replace("{database}", &bed.database)).await;
-    run(&admin, "select fence.set_horizon(fence.begin_era(), 0)").await;
+    let bed = bare_bed().await;
+    let config = parsed(&bed, &install_released(&bed, released).await);
     let rules = rule("orders", "orders/%") + &rule("stock", "stock/{id}");
-    let config = parsed(&bed, &text_with(&bed, &rules));
     let found = check(&config).await.unwrap();
     let way = if revision < 9 {
         "; upgrade through"

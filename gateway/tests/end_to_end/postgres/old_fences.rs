@@ -2,12 +2,13 @@
 
 use std::process::{Command, Stdio};
 
-use gateway::backend::postgres::uninstall::uninstall;
 use lockd_testbed::process::Process;
 
 use super::installing::bare_bed;
-use crate::common::{Bed, PATIENCE, attempt, connect, refused, start_gateway, under};
-use crate::postgres::schema::{rule, run, text_with, write_config};
+use crate::common::{
+    Fixture, GatewayConfig, PATIENCE, attempt, connect, refused, start_gateway, under,
+};
+use crate::postgres::schema::run;
 
 /// The install script of 0.10.0, whose fence is the oldest that a gateway serves on.
 pub(super) const OLDEST_SERVED: &str = include_str!("../released/postgres_0.10.0.sql");
@@ -27,26 +28,25 @@ pub(super) const RELEASED: [&str; 8] = [
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
 /// Installs a released fence. Returns a configuration with the rules that its script has.
-async fn install_released(bed: &Bed, script: &str) -> String {
-    let admin = bed.admin().await;
-    run(&admin, &script.replace("{database}", &bed.database)).await;
-    run(&admin, "select fence.set_horizon(fence.begin_era(), 0)").await;
-    text_with(
-        bed,
-        &(rule("orders", "orders/%") + &rule("stock", "stock/{id}")),
-    )
+pub(super) async fn install_released(bed: &Fixture, script: &str) -> GatewayConfig {
+    bed.sql(&script.replace("{database}", &bed.database)).await;
+    bed.sql("select fence.set_horizon(fence.begin_era(), 0)")
+        .await;
+    let settings = bed.settings().without("guard");
+    settings
+        .with_guard("orders", "orders/%")
+        .with_guard("stock", "stock/{id}")
 }
 
 #[tokio::test]
 async fn no_gateway_serves_on_a_fence_before_0_10_0_and_the_error_names_the_way() {
     let bed = bare_bed().await;
-    let url = bed.server.url("postgres", &bed.database);
     for (number, script) in RELEASED[..RELEASED.len() - 1].iter().enumerate() {
         let with_rules = install_released(&bed, script).await;
         let mut serve = Command::new(env!("CARGO_BIN_EXE_gateway"));
         serve
             .args(["serve", "--config"])
-            .arg(write_config(&bed, &with_rules));
+            .arg(with_rules.write(&bed.dir));
         serve
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -61,7 +61,7 @@ async fn no_gateway_serves_on_a_fence_before_0_10_0_and_the_error_names_the_way(
         );
 
         // Without rules the gateway starts for the sake of other clients, and refuses all tickets.
-        let gateway = start_gateway(&write_config(&bed, &text_with(&bed, "")));
+        let gateway = start_gateway(&with_rules.without("guard").write(&bed.dir));
         let app = connect(&bed.url("app", gateway.address)).await;
         run(&app, "delete from free").await;
         let tickets = [("orders/1", 5)];
@@ -74,23 +74,20 @@ async fn no_gateway_serves_on_a_fence_before_0_10_0_and_the_error_names_the_way(
         }
         assert_eq!(bed.value("orders").await, "start");
         drop(gateway);
-        uninstall(&bed.postgres(), Some(&url)).await.unwrap();
+        bed.uninstall_fence().await;
     }
 }
 
 #[tokio::test]
 async fn a_gateway_serves_on_the_fence_of_0_10_0() {
     let bed = bare_bed().await;
-    let text = install_released(&bed, OLDEST_SERVED).await;
-    let gateway = start_gateway(&write_config(&bed, &text));
+    let settings = install_released(&bed, OLDEST_SERVED).await;
+    let gateway = start_gateway(&settings.write(&bed.dir));
     let old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     run(&old, WRITE).await;
     let new = connect(&bed.url("app", gateway.address)).await;
-    run(
-        &new,
-        &under(&[("orders/1", 6)], "update orders set v = 'new'"),
-    )
-    .await;
+    let write = under(&[("orders/1", 6)], "update orders set v = 'new'");
+    run(&new, &write).await;
     assert_eq!(attempt(&old, WRITE).await, "ended");
     assert_eq!(
         attempt(&new, &under(&[("orders/1", 5)], WRITE)).await,

@@ -5,16 +5,17 @@ mod migrations;
 mod new_tables;
 mod restores;
 
+use std::fmt::Display;
 use std::path::PathBuf;
 
 use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
-use gateway::config::{Config, PostgresConfig, Upstream};
+use gateway::config::{PostgresConfig, Upstream};
 use gateway::net::upstream::InstallError;
 use gateway::telemetry::findings::{Finding, Severity};
 use tokio_postgres::Client;
 
-use crate::common::{Bed, refused};
+use crate::common::{Bed, Fixture, GatewayConfig, refused};
 use crate::postgres::unbound::registered;
 
 /// Returns a guard rule in the form of the configuration file.
@@ -23,14 +24,12 @@ pub(crate) fn rule(table: &str, lock: &str) -> String {
 }
 
 /// Returns the test configuration with these guard rules in place of its own.
+pub(crate) fn settings_with(bed: &Fixture, rules: &str) -> GatewayConfig {
+    bed.settings().without("guard").with(rules)
+}
+
 pub(crate) fn text_with(bed: &Bed, rules: &str) -> String {
-    let text = bed.config_text();
-    let (start, end) = (text.find("[[guard]]"), text.find("[cell]"));
-    format!(
-        "{}{rules}{}",
-        &text[..start.unwrap()],
-        &text[end.unwrap()..]
-    )
+    settings_with(bed, rules).to_string()
 }
 
 /// Writes the gateway's configuration file into the test's directory.
@@ -40,24 +39,29 @@ pub(crate) fn write_config(bed: &Bed, text: &str) -> PathBuf {
     file
 }
 
-pub(crate) fn parsed(bed: &Bed, text: &str) -> PostgresConfig {
-    let config = Config::parse(&bed.dir.path().join("gateway.toml"), text).unwrap();
-    match config.upstream {
+pub(crate) fn parsed(bed: &Fixture, settings: &impl Display) -> PostgresConfig {
+    let settings = GatewayConfig::parse(&settings.to_string());
+    match bed.parse(&settings).upstream {
         Upstream::Postgres(postgres) => postgres,
         _ => panic!("not PostgreSQL"),
     }
+}
+
+/// Returns the section `[postgres]` with these guard rules in place of the test's own.
+pub(crate) fn with_rules(bed: &Fixture, rules: &str) -> PostgresConfig {
+    parsed(bed, &settings_with(bed, rules))
 }
 
 pub(crate) async fn try_install(
     bed: &Bed,
     config: &PostgresConfig,
 ) -> Result<Vec<Finding>, InstallError> {
-    install(config, Some(&bed.server.url("postgres", &bed.database))).await
+    install(config, Some(&bed.admin_url())).await
 }
 
 /// Installs these rules, and returns their configuration.
 pub(crate) async fn installed(bed: &Bed, rules: &str) -> PostgresConfig {
-    let config = parsed(bed, &text_with(bed, rules));
+    let config = with_rules(bed, rules);
     try_install(bed, &config).await.unwrap();
     config
 }

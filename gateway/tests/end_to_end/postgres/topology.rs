@@ -1,15 +1,11 @@
 //! PostgreSQL with standbys, failovers and load balancers.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Instant;
 
 use gateway::backend::postgres::install::install;
-use gateway::config::{Config, FenceMode, LockService, Upstream};
-use gateway::process;
+use gateway::config::{Config, FenceMode, Upstream};
 use lockd::dev::DevCell;
-use lockd_client::LockGuard;
 use lockd_testbed::Server;
 use lockd_testbed::postgres::replication;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,9 +15,12 @@ use tokio_postgres::{Client, NoTls};
 use crate::common::haproxy::Haproxy;
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::{
-    Bed, Running, certificate, connect, refused, run_gateway, ticket, try_connect, under, until,
-    with_startup_tickets,
+    Bed, Database, Fixture, GatewayConfig, Running, certificate, connect, refused, run_gateway,
+    ticket, try_connect, under, until, with_startup_tickets,
 };
+use crate::lock_service::cell::{bind, start_cell};
+use crate::postgres::schema::parsed;
+use crate::scenarios::commands::expect_gateway;
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
@@ -33,7 +32,7 @@ struct Pair {
 
 impl Pair {
     async fn new() -> Pair {
-        let bed = Bed::on(Arc::new(crate::common::start_server())).await;
+        let bed = Bed(Fixture::alone(Database::Postgres).await);
         let standby = lockd_testbed::postgres::replica(&bed.server).unwrap();
         Pair { bed, standby }
     }
@@ -47,28 +46,21 @@ impl Pair {
         replication::promote(&self.standby).unwrap();
     }
 
-    fn crash_primary(&mut self) {
-        Arc::get_mut(&mut self.bed.server).unwrap().crash();
+    /// Starts a real cell, and a gateway that follows the primary among `hosts`.
+    async fn serve_with_cell(&self, hosts: &str) -> (DevCell, lockd_client::Client, Running) {
+        let (cell, locks) = start_cell().await;
+        let settings = monitored(&self.bed, hosts).with_cell(&cell.gateway_config());
+        (cell, locks, bind(&settings.write(&self.bed.dir)).await)
     }
 }
 
-/// Writes the test configuration with other hosts, and with a socket for monitoring.
-fn configure(bed: &Bed, hosts: &str, top: &str) -> PathBuf {
-    let text = bed.config_text().replace(&bed.server.address(), hosts);
-    let file = bed.dir.path().join("gateway.toml");
-    std::fs::write(&file, format!("metrics = \"unix:metrics\"\n{top}\n{text}")).unwrap();
-    file
+/// Returns the test configuration with other hosts, and with a socket for monitoring.
+fn monitored(bed: &Fixture, hosts: &str) -> GatewayConfig {
+    bed.settings_at(hosts).with("metrics = 'unix:metrics'")
 }
 
-async fn serve(config: &Config) -> Running {
-    let (address, serving) = process::bind(config).await.unwrap();
-    let address = address.to_string().parse().unwrap();
-    let task = tokio::spawn(serving);
-    Running { address, task }
-}
-
-async fn serve_at(bed: &Bed, hosts: &str) -> Running {
-    serve(&Config::load(&configure(bed, hosts, "")).unwrap()).await
+async fn serve_at(bed: &Fixture, hosts: &str) -> Running {
+    bind(&monitored(bed, hosts).write(&bed.dir)).await
 }
 
 /// Waits until a monitoring page has all these words.
@@ -109,19 +101,13 @@ async fn write(url: &str, ticket: &str) -> Result<Client, tokio_postgres::Error>
 
 /// Kills the primary and promotes the standby, while the lock changes hands.
 async fn fail_over(mut pair: Pair, hosts: &str) {
-    let cell = DevCell::start(None).unwrap();
-    let locks = lockd_client::Client::builder().config_file(cell.client_config());
-    let locks = locks.unwrap().connect().await.unwrap();
-    let ticket_of = |guard: &LockGuard| guard.ticket().unwrap().to_string();
-    let mut config = Config::load(&configure(&pair.bed, hosts, "")).unwrap();
-    config.locks = LockService::Lockd(cell.gateway_config());
-    let gateway = serve(&config).await;
+    let (_cell, locks, gateway) = pair.serve_with_cell(hosts).await;
     let url = pair.bed.url("app", gateway.address);
 
     let first = locks.lock("orders/1").acquire().await.unwrap();
-    let stale = ticket_of(&first);
+    let stale = first.tickets();
     write(&url, &stale).await.unwrap();
-    pair.crash_primary();
+    pair.bed.own_server().crash();
     first.release().await.unwrap();
     let second = locks.lock("orders/1").acquire().await.unwrap();
     page_says(&pair.bed, "/readyz", &[" 503 ", "there is no primary"]).await;
@@ -129,7 +115,7 @@ async fn fail_over(mut pair: Pair, hosts: &str) {
 
     pair.promote();
     let promoted = Instant::now();
-    until(async || write(&url, &ticket_of(&second)).await.is_ok()).await;
+    until(async || write(&url, &second.tickets()).await.is_ok()).await;
     println!("first fenced write after {:?}", promoted.elapsed());
     assert_eq!(refused(write(&url, &stale).await).0, "FN001");
     page_says(&pair.bed, "/readyz", &[" 200 "]).await;
@@ -159,17 +145,10 @@ async fn a_failover_behind_a_load_balancer_is_followed() {
 async fn of_two_primaries_neither_is_used() {
     let pair = Pair::new().await;
     // With several hosts, the first admission needs the lock service.
-    let cell = DevCell::start(None).unwrap();
-    let locks = lockd_client::Client::builder().config_file(cell.client_config());
-    let locks = locks.unwrap().connect().await.unwrap();
-    let mut config = Config::load(&configure(&pair.bed, &pair.hosts(), "")).unwrap();
-    config.locks = LockService::Lockd(cell.gateway_config());
-    let gateway = serve(&config).await;
+    let (_cell, locks, gateway) = pair.serve_with_cell(&pair.hosts()).await;
     let url = pair.bed.url("app", gateway.address);
     let held = locks.lock("orders/1").acquire().await.unwrap();
-    let session = write(&url, &held.ticket().unwrap().to_string())
-        .await
-        .unwrap();
+    let session = write(&url, &held.tickets()).await.unwrap();
     pair.promote();
     page_says(&pair.bed, "/readyz", &[" 503 ", "several servers"]).await;
     until(async || session.is_closed()).await;
@@ -223,37 +202,22 @@ async fn a_gateway_at_a_standby_waits_for_the_promotion() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_find_the_primary_among_several_hosts() {
     let mut pair = Pair::new().await;
-    write_directly(&pair.bed).await;
-    let file = configure(&pair.bed, &pair.hosts(), "");
-    let Upstream::Postgres(config) = Config::load(&file).unwrap().upstream else {
-        panic!("not PostgreSQL")
-    };
-    let admin = pair.bed.server.url("postgres", &pair.bed.database);
+    let gateway = pair.bed.gateway().await;
+    let url = pair.bed.url("app", gateway.address);
+    write(&url, &ticket("orders/1", 5)).await.unwrap();
+    drop(gateway);
+    let file = monitored(&pair.bed, &pair.hosts()).write(&pair.bed.dir);
+    let config = parsed(&pair.bed, &monitored(&pair.bed, &pair.hosts()));
+    let admin = pair.bed.admin_url();
     install(&config, Some(&admin)).await.unwrap();
-    for command in [&["check"][..], &["install", "--admin", &admin]] {
-        let (code, said) = run_gateway(command, &file);
-        assert_eq!(code, Some(0), "{said}");
-    }
-    // Remove the monitoring socket from the configuration, because no gateway is running to listen
-    // on it.
-    let text = std::fs::read_to_string(&file).unwrap();
-    std::fs::write(&file, text.replace("metrics = \"unix:metrics\"", "")).unwrap();
-    let (code, said) = run_gateway(&["fences"], &file);
-    assert!(code == Some(0) && said.contains("orders/1"), "{said}");
-    pair.crash_primary();
+    expect_gateway(&["check"], &file, 0, "");
+    expect_gateway(&["install", "--admin", &admin], &file, 0, "");
+    // Leave the monitoring socket out, because no gateway is running to listen on it.
+    pair.bed.settings_at(pair.hosts()).write(&pair.bed.dir);
+    expect_gateway(&["fences"], &file, 0, "orders/1");
+    pair.bed.own_server().crash();
     let (code, said) = run_gateway(&["check"], &file);
     assert!(code != Some(0) && said.contains("is a standby"), "{said}");
-}
-
-async fn write_directly(bed: &Bed) {
-    let gateway = bed.gateway().await;
-    let url = bed.url("app", gateway.address);
-    write(&url, &ticket("orders/1", 5)).await.unwrap();
-}
-
-async fn marks(bed: &Bed) -> i64 {
-    let (admin, count) = (bed.admin().await, "select count(*) from fence.hw");
-    admin.query_one(count, &[]).await.unwrap().get(0)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -283,7 +247,7 @@ async fn no_session_is_admitted_on_another_server() {
             "{message}"
         );
     }
-    assert_eq!(marks(&pair.bed).await, 0);
+    assert_eq!(pair.bed.sql("select count(*) from fence.hw").await, ["0"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -303,7 +267,7 @@ async fn no_ticket_is_admitted_behind_a_stray_pooler() {
             "{message}"
         );
     }
-    assert_eq!(marks(&pair.bed).await, 0);
+    assert_eq!(pair.bed.sql("select count(*) from fence.hw").await, ["0"]);
 }
 
 /// Logs in with a ticket, and returns the session with the address that it comes from.
@@ -321,8 +285,8 @@ async fn log_in_from(bed: &Bed, to: SocketAddr) -> (Client, String) {
 async fn the_proxy_protocol_names_the_real_client() {
     let bed = Bed::new().await;
     let trusted = "proxy_protocol_from = [\"127.0.0.2/31\"]";
-    let file = configure(&bed, &bed.server.address(), trusted);
-    let gateway = serve(&Config::load(&file).unwrap()).await;
+    let settings = monitored(&bed, &bed.server.address()).with(trusted);
+    let gateway = bind(&settings.write(&bed.dir)).await;
     let balancer =
         |options| Haproxy::start(&format!("server gateway {} {options}", gateway.address));
     let (v1, v2) = (
@@ -345,17 +309,14 @@ async fn the_proxy_protocol_names_the_real_client() {
 async fn the_expiry_of_a_certificate_is_reported() {
     let bed = Bed::new().await;
     let files = certificate(bed.dir.path());
-    let file = configure(&bed, &bed.server.address(), "");
-    let tls = "[tls]\ncertificate = \"cert.pem\"\nkey = \"key.pem\"\n";
-    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + tls).unwrap();
-    let _gateway = serve(&Config::load(&file).unwrap()).await;
+    let tls = "tls = { certificate = 'cert.pem', key = 'key.pem' }";
+    let file = monitored(&bed, &bed.server.address())
+        .with(tls)
+        .write(&bed.dir);
+    let _gateway = bind(&file).await;
     let metric = "lockd_gateway_certificate_expiry_timestamp_seconds{";
     page_says(&bed, "/metrics", &[metric, "certificate=\"listener\""]).await;
-    let (code, said) = run_gateway(&["check"], &file);
-    assert!(
-        code == Some(0) && said.contains("cert.pem expires"),
-        "{said}"
-    );
+    expect_gateway(&["check"], &file, 0, "cert.pem expires");
 
     let mut params = rcgen::CertificateParams::default();
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);

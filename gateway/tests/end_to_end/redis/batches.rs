@@ -44,8 +44,7 @@ async fn write(client: &mut Client, at: u64, value: &str) -> String {
 async fn batched_admissions_get_their_own_answers() {
     for bed in beds().await {
         let stall = Stall::start(bed.direct()).await;
-        let text = stall.in_front(&bed.config_text(), bed.direct());
-        let (gateway, mut root) = (bed.gateway_of(&text, |_| {}).await, bed.root().await);
+        let (gateway, mut root) = (bed.gateway_at(stall.address).await, bed.root().await);
         let mut clients = holders(&bed, gateway.address).await;
         let mut newer = bed.holder(gateway.address, &[("items/3", 9)]).await;
         let mut older = bed.holder(gateway.address, &[("items/4", 2)]).await;
@@ -79,8 +78,7 @@ async fn batched_admissions_get_their_own_answers() {
 async fn tickets_of_one_lock_share_a_batch_and_are_all_revoked() {
     for bed in beds().await {
         let stall = Stall::start(bed.direct()).await;
-        let text = stall.in_front(&bed.config_text(), bed.direct());
-        let (gateway, mut root) = (bed.gateway_of(&text, |_| {}).await, bed.root().await);
+        let (gateway, mut root) = (bed.gateway_at(stall.address).await, bed.root().await);
         let mut clients = holders(&bed, gateway.address).await;
         // In the second round, the batch has rising and falling tokens.
         for (at, tokens) in [(100, [5, 5, 5]), (101, [3, 5, 4])] {
@@ -119,8 +117,7 @@ async fn stopped_gateways_batch_undoes_no_newer_admission() {
     for signal in [Signal::STOP, Signal::KILL] {
         for bed in beds().await {
             let stall = Stall::start(bed.direct()).await;
-            let file = bed.config_file();
-            std::fs::write(&file, stall.in_front(&bed.config_text(), bed.direct())).unwrap();
+            let file = bed.settings_at(stall.address).write(&bed.dir);
             let other = bed.gateway().await;
             // The gateway in the child process has no lock service, so the other gateway must begin
             // the fence's era.
@@ -178,8 +175,8 @@ async fn a_connection_keeps_its_user_but_not_its_earlier_tickets() {
 async fn admission_after_its_timeout_leaves_no_rights() {
     let bed = RedisBed::new().await;
     let stall = Stall::start(bed.direct()).await;
-    let text = stall.in_front(&bed.config_text(), bed.direct());
-    let gateway = bed.gateway_of(&text, |it| it.admission_timeout = SHORT_TIMEOUT);
+    let settings = bed.settings_at(stall.address);
+    let gateway = bed.gateway_of(&settings, |it| it.admission_timeout = SHORT_TIMEOUT);
     let gateway = gateway.await;
     let mut client = bed.holder(gateway.address, &[("items/1", 1)]).await;
     stall.hold("EXEC");

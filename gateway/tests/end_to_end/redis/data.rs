@@ -67,8 +67,7 @@ async fn only_the_newest_holder_writes_through_either_gateway() {
 async fn server_aborts_a_write_stalled_past_the_gateway() {
     let bed = RedisBed::hosted(&[]).await;
     let stall = Stall::start(bed.direct()).await;
-    let text = stall.in_front(&bed.config_text(), bed.direct());
-    let (slow, other) = (bed.gateway_of(&text, |_| {}).await, bed.gateway().await);
+    let (slow, other) = (bed.gateway_at(stall.address).await, bed.gateway().await);
     for (token, first, late, replies) in [
         (10, "PING", "SET orders:1 late", "FN001"),
         (20, "SET orders:2 a", "SET orders:1 late", "FN001"),

@@ -10,8 +10,10 @@ use gateway::backend::redis::uninstall::uninstall;
 use gateway::telemetry::findings::Finding;
 use lockd_testbed::redis::{CONFIGURATION, start_with_files};
 
-use crate::common::redis::{Client, REPLICATING, ROOT, RedisBed, assert_code, command, run};
-use crate::common::until;
+use crate::common::redis::{
+    Client, IN_DATA, REPLICATING, ROOT, RedisBed, assert_code, command, run,
+};
+use crate::common::{GatewayConfig, until};
 
 const DURABLE: &[&str] = &["--appendonly", "yes", "--appendfsync", "no"];
 
@@ -64,8 +66,8 @@ async fn save_users(bed: &RedisBed) {
 async fn restart(bed: &mut RedisBed) {
     await_file(bed).await;
     save_users(bed).await;
-    bed.server.stop();
-    bed.server.run().unwrap();
+    bed.own_server().stop();
+    bed.own_server().run().unwrap();
 }
 
 /// Waits until the server is not creating its append-only file.
@@ -163,33 +165,30 @@ async fn life(fence: Fence, users: Users) -> Vec<BTreeMap<String, String>> {
     await_file(&two).await;
     work_before_the_fence(&one).await;
     for bed in [&mut one, &mut two] {
-        bed.is_in_data = fence == Fence::Data;
         let own = "ACL SETUSER lockd-gateway on >gateway ~* +@all";
-        if bed.is_in_data {
+        if fence == Fence::Data {
+            bed.rules = IN_DATA.into();
             ok(&mut bed.root().await, own).await;
         }
     }
     if fence != Fence::None {
-        let single = format!("host = \"127.0.0.1\"\nport = {}", one.server.port());
-        let hosts = format!("host = \"{},{}\"", one.direct(), two.direct());
-        let text = one.config_text().replace(&single, &hosts);
-        install(&one.redis_of(&text), ROOT).await.unwrap();
+        let hosts = format!("host = '{},{}'", one.direct(), two.direct());
+        one.install(&one.settings_for_servers(&hosts)).await;
     }
     save_users(&one).await;
     work_under(fence, &one, 1).await;
     let acknowledged = data(&one).await;
     until(async || data(&two).await == acknowledged).await;
 
-    one.server.crash();
+    one.own_server().crash();
     ok(&mut two.root().await, "REPLICAOF NO ONE").await;
-    one.server.run().unwrap();
+    one.own_server().run().unwrap();
     let mut seen = vec![acknowledged, data(&one).await, data(&two).await];
     work_under(fence, &two, 2).await;
     restart(&mut two).await;
     seen.push(data(&two).await);
     work_under(fence, &two, 3).await;
-    two.server.crash();
-    two.server.run().unwrap();
+    two.crash_and_run();
     seen.push(data(&two).await);
     if fence != Fence::None {
         uninstall(&two.redis(), ROOT).await.unwrap();
@@ -234,8 +233,8 @@ async fn keeps_data(bed: &mut RedisBed) -> bool {
 }
 
 /// Returns the problem of `check` that warns of a loss. It must not stop a gateway.
-async fn warning(bed: &RedisBed, text: &str) -> Option<Finding> {
-    let found = check(&bed.redis_of(text)).await.unwrap();
+async fn warning(bed: &RedisBed, settings: &GatewayConfig) -> Option<Finding> {
+    let found = check(&bed.redis_of(settings)).await.unwrap();
     assert!(!found.iter().any(|it| it.opens), "{found:?}");
     let mut problems = found.into_iter();
     problems.find(|it| {
@@ -248,11 +247,11 @@ async fn warning(bed: &RedisBed, text: &str) -> Option<Finding> {
 async fn install_repairs_a_released_fence_and_a_restart_recovers_its_writes() {
     let is_at_risk = replay_checks_rights().await;
     let mut bed = server(Users::AclFile, DURABLE).await;
-    let text = bed.config_text();
+    let settings = bed.settings();
     work_before_the_fence(&bed).await;
     bed.make_users_as_root().await;
     ok(&mut bed.root().await, AS_RELEASED).await;
-    assert_eq!(warning(&bed, &text).await.is_some(), is_at_risk);
+    assert_eq!(warning(&bed, &settings).await.is_some(), is_at_risk);
     work_under(Fence::AccessList, &bed, 1).await;
     let acknowledged = data(&bed).await;
     assert_eq!(keeps_data(&mut bed).await, !is_at_risk);
@@ -265,24 +264,24 @@ async fn install_repairs_a_released_fence_and_a_restart_recovers_its_writes() {
     let notes = install(&bed.redis(), None).await.unwrap();
     let urges = |note: &Finding| note.remedy.as_deref() == Some("save the users now");
     assert!(!notes.iter().any(urges), "{notes:?}");
-    assert_eq!(warning(&bed, &text).await, None);
+    assert_eq!(warning(&bed, &settings).await, None);
     await_file(&bed).await;
-    bed.server.stop();
-    bed.server.run().unwrap();
+    bed.own_server().stop();
+    bed.own_server().run().unwrap();
     assert_eq!(data(&bed).await, acknowledged);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_is_switched_on_later_needs_no_second_install() {
     let mut bed = server(Users::RedisConf, &[]).await;
-    let text = bed.config_text();
+    let settings = bed.settings();
     bed.make_users_as_root().await;
     let gateway = bed.gateway().await;
     let mut holder = bed.holder(gateway.address, &[("orders/1", 1)]).await;
     ok(&mut bed.root().await, "CONFIG SET appendonly yes").await;
     await_file(&bed).await;
     work_before_the_fence(&bed).await;
-    assert_eq!(warning(&bed, &text).await, None);
+    assert_eq!(warning(&bed, &settings).await, None);
     work(&mut holder, "orders", "1").await;
     assert!(keeps_data(&mut bed).await);
 }
@@ -294,19 +293,19 @@ const WITHOUT_FILE: &str = "ACL SETUSER default -set -flushall -acl";
 async fn missing_rights_for_the_replay_are_reported_while_the_gateway_serves() {
     let is_at_risk = replay_checks_rights().await;
     let mut bed = server(Users::RedisConf, DURABLE).await;
-    let text = bed.config_text();
+    let settings = bed.settings();
     work_before_the_fence(&bed).await;
     bed.make_users_as_root().await;
     ok(&mut bed.root().await, WITHOUT_FILE).await;
-    let gateway = Arc::new(bed.make_gateway(&text, |_| {}));
+    let gateway = Arc::new(bed.make_gateway(&settings, |_| {}));
     let running = run(Arc::clone(&gateway)).await;
     let mut holder = bed.holder(running.address, &[("orders/1", 1)]).await;
-    assert_eq!(warning(&bed, &text).await.is_some(), is_at_risk);
+    assert_eq!(warning(&bed, &settings).await.is_some(), is_at_risk);
     gateway.look_again().await.unwrap();
     work(&mut holder, "orders", "1").await;
     bed.app(running.address).await;
     bed.make_users_as_root().await;
-    assert_eq!(warning(&bed, &text).await, None);
+    assert_eq!(warning(&bed, &settings).await, None);
     work(&mut holder, "orders", "2").await;
     assert!(keeps_data(&mut bed).await);
 }
@@ -315,21 +314,19 @@ async fn missing_rights_for_the_replay_are_reported_while_the_gateway_serves() {
 async fn default_is_no_application_where_that_would_lose_data() {
     let is_at_risk = replay_checks_rights().await;
     let bed = server(Users::AclFile, &[]).await;
-    let text = bed
-        .config_text()
-        .replace("name = \"app\"", "name = \"default\"");
-    install(&bed.redis_of(&text), ROOT).await.unwrap();
+    let settings = bed.settings_for_app("name = 'default'\npassword = 'app'");
+    bed.install(&settings).await;
     let mut root = bed.root().await;
     ok(&mut root, "CONFIG SET appendonly yes").await;
     await_file(&bed).await;
-    let remedy = warning(&bed, &text).await.and_then(|it| it.remedy);
+    let remedy = warning(&bed, &settings).await.and_then(|it| it.remedy);
     assert_eq!(
         remedy.is_some_and(|it| it.contains("fence = \"data\"")),
         is_at_risk
     );
-    uninstall(&bed.redis_of(&text), ROOT).await.unwrap();
+    uninstall(&bed.redis_of(&settings), ROOT).await.unwrap();
     let before = root.ask(&["ACL", "LIST"]).await;
-    let refusal = install(&bed.redis_of(&text), ROOT).await.err();
+    let refusal = install(&bed.redis_of(&settings), ROOT).await.err();
     let names_data_fence = refusal.is_some_and(|it| it.to_string().contains("fence = \"data\""));
     assert_eq!(names_data_fence, is_at_risk);
     assert_eq!(root.ask(&["ACL", "LIST"]).await == before, is_at_risk);
@@ -399,8 +396,8 @@ async fn the_data_fence_turns_no_pipeline_into_a_transaction_that_is_lost() {
     for count in 1..=20 {
         assert_eq!(holder.reply().await, format!(":{count}"));
     }
-    bed.server.stop();
-    bed.server.run().unwrap();
+    bed.own_server().stop();
+    bed.own_server().run().unwrap();
     assert_eq!(bed.root().await.ask(&["GET", "orders:n"]).await, "$20");
 }
 
@@ -415,12 +412,10 @@ async fn no_lock_name_makes_the_saved_users_unreadable() {
     ids.push(")".repeat(lockd_protocol::limits::LOCK_NAME_BYTES_MAX - "items/".len()));
     for users in [Users::AclFile, Users::RedisConf] {
         let mut bed = server(users, &[]).await;
-        let text = bed
-            .config_text()
-            .replace("\"free:*\"", "\"free:*\", \"(free)\"");
-        let text = text.replace("name = \"app\"", "name = \"app\"\nchannels = [\"(c)\"]");
-        install(&bed.redis_of(&text), ROOT).await.unwrap();
-        let gateway = bed.gateway_of(&text, |_| {}).await;
+        let settings = bed.settings_for_app("name = 'app'\npassword = 'app'\nchannels = ['(c)']");
+        let settings = settings.with_server("free = ['free:*', '(free)']");
+        bed.install(&settings).await;
+        let gateway = bed.gateway_of(&settings, |_| {}).await;
         let mut holders = Vec::new();
         for id in &ids {
             let lock = format!("items/{id}");
@@ -435,9 +430,9 @@ async fn no_lock_name_makes_the_saved_users_unreadable() {
         // Save twice, because `CONFIG REWRITE` also parses the file that it has written.
         save_users(&bed).await;
         save_users(&bed).await;
-        bed.server.crash();
+        bed.own_server().crash();
         drop(gateway);
-        bed.server.run().unwrap();
+        bed.own_server().run().unwrap();
         let loaded = bed.root().await.ask(&["ACL", "USERS"]).await;
         assert_eq!(loaded.matches("fence:app:").count(), holders.len());
     }

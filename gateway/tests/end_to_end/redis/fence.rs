@@ -191,13 +191,9 @@ async fn a_refusal_during_an_admission_is_reported_stale() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_holder_keeps_its_apps_free_keys() {
     let bed = RedisBed::new().await;
-    let text = bed.config_text().replace("\"app\"", "\"web\"");
-    let root = Some("redis://root:root@h");
-    let web = bed.redis_of(&text);
-    gateway::backend::redis::install::install(&web, root)
-        .await
-        .unwrap();
-    let (one, two) = (bed.gateway().await, bed.gateway_of(&text, |_| {}).await);
+    let settings = bed.settings_for_app("name = 'web'\npassword = 'web'");
+    bed.install(&settings).await;
+    let (one, two) = (bed.gateway().await, bed.gateway_of(&settings, |_| {}).await);
     let mut old = bed.holder(one.address, &[("orders/1", 5)]).await;
     let mut new = Client::log_in(two.address, "web", "web").await;
     assert_eq!(new.show(&[("orders/1", 6)]).await, "+OK");
@@ -378,8 +374,7 @@ async fn a_restarted_server_asks_the_lock_service() {
         assert_code(&app.show(&[("orders/1", 5)]).await, "FN001");
         assert_eq!(app.show(&[("orders/1", 6)]).await, "+OK");
         assert_eq!(app.show(&[("stock/1", 101)]).await, "+OK");
-        bed.server.crash();
-        bed.server.run().unwrap();
+        bed.crash_and_run();
         bed.make_users().await;
         assert_eq!(app.ask(&["PING"]).await, "closed");
         let mut app = bed.app(gateway.address).await;
@@ -488,11 +483,8 @@ async fn a_registration_ends_with_its_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_default_user_can_be_an_application() {
-    let mut bed = RedisBed::new().await;
-    bed.server = lockd_testbed::redis::start(&[]).unwrap();
-    let text = bed
-        .config_text()
-        .replace("name = \"app\"\npassword = \"app\"", "name = \"default\"");
+    let bed = RedisBed::bare(&[]);
+    let settings = bed.settings_for_app("name = 'default'");
     let mut anybody = Client::connect(bed.direct()).await;
     assert_eq!(
         anybody
@@ -500,12 +492,8 @@ async fn the_default_user_can_be_an_application() {
             .await,
         "+OK"
     );
-    let config = bed.redis_of(&text);
-    let admin = Some("redis://root:root@h");
-    gateway::backend::redis::install::install(&config, admin)
-        .await
-        .unwrap();
-    let running = bed.gateway_of(&text, |_| {}).await;
+    bed.install(&settings).await;
+    let running = bed.gateway_of(&settings, |_| {}).await;
     let mut app = Client::connect(running.address).await;
     assert_code(&app.ask(&["SET", "orders:1", "x"]).await, "FN002");
     app.send(&show(&[("orders/1", 5)])).await;

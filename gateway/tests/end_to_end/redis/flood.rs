@@ -12,9 +12,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::OwnedReadHalf;
 
 use crate::common::flood::length;
-use crate::common::in_time;
 use crate::common::redis::{Client, RedisBed, command};
 use crate::common::stall::Stall;
+use crate::common::{GatewayConfig, in_time};
 
 /// The minimum number of writes that a default run of the stress test attempts.
 const ATTEMPTS: u64 = 100_000;
@@ -120,35 +120,42 @@ async fn read(mut from_server: OwnedReadHalf, answered: Arc<AtomicU64>) -> (u64,
 
 /// Runs rounds until `attempts` writes have been tried, or a stale one has taken effect. `breaking`
 /// is the configuration of the newer holders' gateway.
-async fn flood(mut bed: RedisBed, attempts: u64, rounds: u64, breaking: Option<&str>) -> Tally {
+async fn flood(
+    mut bed: RedisBed,
+    attempts: u64,
+    rounds: u64,
+    breaking: Option<&GatewayConfig>,
+) -> Tally {
     let grant = (LockName::new(OTHER.0).unwrap(), Token(OTHER.1));
     bed.cell.granted.insert(grant);
-    if !bed.is_in_data {
-        return race(&bed, &bed.config_text(), attempts, rounds, breaking).await;
+    if !bed.is_in_data() {
+        return race(&bed, &bed.settings(), attempts, rounds, breaking).await;
     }
     // Delay writes on their way to Redis. The gateway reads the watch keys before each write, so
     // only a delayed write tests the server's own refusal.
     let stall = Stall::start(bed.direct()).await;
-    let text = stall.in_front(&bed.config_text(), bed.direct());
+    let settings = bed.settings_at(stall.address);
     tokio::select! {
-        tally = race(&bed, &text, attempts, rounds, breaking) => tally,
+        tally = race(&bed, &settings, attempts, rounds, breaking) => tally,
         () = stall.stutter("orders:w", Duration::from_millis(15)) => unreachable!(),
     }
 }
 
-/// Runs the stress test, with `text` as the configuration of the old writers' gateway.
+/// Runs the stress test, with `settings` as the configuration of the old writers' gateway.
 async fn race(
     bed: &RedisBed,
-    text: &str,
+    settings: &GatewayConfig,
     attempts: u64,
     rounds: u64,
-    breaking: Option<&str>,
+    breaking: Option<&GatewayConfig>,
 ) -> Tally {
     // The gateway sweeps old marks during a long run. This interval makes it sweep in short runs.
     let sweep = Some(Duration::from_millis(500));
-    let one = bed.gateway_of(text, |it| it.sweep_interval = sweep).await;
+    let one = bed
+        .gateway_of(settings, |it| it.sweep_interval = sweep)
+        .await;
     let other = match breaking {
-        Some(text) => bed.gateway_of(text, |_| {}).await,
+        Some(settings) => bed.gateway_of(settings, |_| {}).await,
         None => bed.gateway().await,
     };
     let mut root = bed.root().await;
@@ -240,8 +247,8 @@ async fn data_fence_refuses_every_stale_write_of_a_flood() {
 async fn flood_finds_stale_writes_without_watch() {
     let renamed = "--rename-command WATCH UNUSED --rename-command TOUCH WATCH";
     let bed = RedisBed::hosted(&renamed.split(' ').collect::<Vec<_>>()).await;
-    let text = bed.config_text();
-    let tally = flood(bed, u64::MAX, BROKEN_ROUNDS, Some(&text)).await;
+    let settings = bed.settings();
+    let tally = flood(bed, u64::MAX, BROKEN_ROUNDS, Some(&settings)).await;
     eprintln!("{tally:?}");
     assert!(tally.stale > 0);
 }
@@ -260,17 +267,18 @@ async fn assert_sound(bed: RedisBed) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_taking_rights_away_the_flood_finds_stale_writes() {
     let bed = RedisBed::new().await;
-    let guard = "[[guard]]\nkeys = \"orders:*\"\nlock = \"orders/%\"\n";
-    let text = bed
-        .config_text()
-        .replace(guard, "")
-        .replace("\"free:*\"", "\"free:*\", \"orders:*\"");
-    assert_ne!(text, bed.config_text());
+    let without_orders = "
+        redis.free = ['free:*', 'orders:*']
+        guard = [
+          { keys = 'stock:*', lock = 'stock/%' },
+          { keys = ['item:{id}', 'item:{id}:*'], lock = 'items/{id}' },
+        ]";
+    let settings = bed.settings().without("guard").with(without_orders);
     // Delete the server's record of the installed guard rules. Otherwise the gateway with the
     // changed rules would admit no holder.
     let mut root = bed.root().await;
     assert_eq!(root.ask(&["ACL", "DELUSER", "lockd:fence"]).await, ":1");
-    let tally = flood(bed, u64::MAX, BROKEN_ROUNDS, Some(&text)).await;
+    let tally = flood(bed, u64::MAX, BROKEN_ROUNDS, Some(&settings)).await;
     eprintln!("{tally:?}");
     assert!(tally.stale > 0);
 }

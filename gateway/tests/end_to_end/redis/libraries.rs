@@ -1,8 +1,6 @@
 //! Task queues and caches behind a Redis gateway: with the manual's `free` setting, each library
 //! can write its observed keys without a ticket, and no guarded ones.
 
-use gateway::backend::redis::install;
-
 use crate::common::redis::RedisBed;
 
 const MANUAL: &str = include_str!("../../../../docs/gateway/redis.md");
@@ -80,11 +78,9 @@ async fn each_library_works_with_the_line_of_the_manual() {
     let bed = RedisBed::new().await;
     for (library, commands) in LIBRARIES {
         for free in [free(library), "[\"*\"]"] {
-            let text = bed.config_text().replace("[\"free:*\"]", free);
-            let config = bed.redis_of(&text);
-            let root = Some("redis://root:root@h");
-            install::install(&config, root).await.unwrap();
-            let gateway = bed.gateway_of(&text, |_| {}).await;
+            let settings = bed.settings().with_server(&format!("free = {free}"));
+            bed.install(&settings).await;
+            let gateway = bed.gateway_of(&settings, |_| {}).await;
             let mut app = bed.app(gateway.address).await;
             for command in *commands {
                 let words: Vec<&str> = command.split(' ').collect();

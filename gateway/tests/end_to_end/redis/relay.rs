@@ -464,7 +464,7 @@ async fn both_legs_may_be_encrypted() {
         (UpstreamTls::VerifyFull, Some(&files.certificate)),
     ] {
         let gateway = bed
-            .gateway_of(&bed.config_text(), |config| {
+            .gateway_of(&bed.settings(), |config| {
                 config.tls = Some(files.clone());
                 if let gateway::config::Upstream::Redis(redis) = &mut config.upstream {
                     redis.port = port;

@@ -3,11 +3,10 @@
 
 use std::net::SocketAddr;
 
-use gateway::backend::redis::install::install;
 use lockd_testbed::forwarder::Forwarder;
 
 use super::batches::{beds, calls};
-use crate::common::redis::{Client, ROOT, RedisBed, assert_code, command, show, with_invoices};
+use crate::common::redis::{Client, RedisBed, assert_code, command, show};
 use crate::common::stall::Stall;
 use crate::common::{granted, in_time, until};
 
@@ -64,7 +63,7 @@ async fn a_repeated_block_adds_one_read_and_no_write() {
                 names.extend(line.split('"').nth(1).map(str::to_owned));
             }
         }
-        let each: &[&str] = match bed.is_in_data {
+        let each: &[&str] = match bed.is_in_data() {
             true => &["HMGET", "SET", "WATCH", "MGET"],
             false => &["HMGET", "SET"],
         };
@@ -76,10 +75,7 @@ async fn a_repeated_block_adds_one_read_and_no_write() {
 async fn a_check_is_sent_while_others_are_unanswered() {
     for bed in beds().await {
         let gate = Forwarder::to(bed.direct()).await.unwrap();
-        let ports = [bed.server.port(), gate.address.port()];
-        let [direct, gated] = ports.map(|port| format!("port = {port}\n"));
-        let text = bed.config_text().replace(&direct, &gated);
-        let (gateway, mut root) = (bed.gateway_of(&text, |_| {}).await, bed.root().await);
+        let (gateway, mut root) = (bed.gateway_at(gate.address).await, bed.root().await);
         let mut clients = Vec::new();
         for _ in 0..16 {
             clients.push(bed.holder(gateway.address, KEPT).await);
@@ -112,15 +108,14 @@ async fn a_kept_ticket_is_refused_after_a_loss_a_sweep_or_new_rules() {
             let era = root.ask(&["HGET", "lockd:fence", "era"]).await;
             let commands = match event {
                 "flush" => "DEL lockd:fence".into(),
-                "restore" if bed.is_in_data => continue,
+                "restore" if bed.is_in_data() => continue,
                 "restore" => "HSET lockd:fence seal older".into(),
                 "promotion" => {
                     format!("REPLICAOF 127.0.0.1 {};REPLICAOF NO ONE", bed.server.port())
                 }
                 "sweep" => format!("HSET lockd:fence era {}+1 horizon 9", &era[1..]),
                 _ => {
-                    let rules = bed.redis_of(&with_invoices(&bed.config_text()));
-                    install(&rules, ROOT).await.unwrap();
+                    bed.install(&bed.settings_with_invoices()).await;
                     assert_code(&client.show(KEPT).await, "FN004");
                     continue;
                 }
@@ -130,7 +125,7 @@ async fn a_kept_ticket_is_refused_after_a_loss_a_sweep_or_new_rules() {
             }
             let said = client.show(KEPT).await;
             // The periodic check of the history may have deleted the connection's user first.
-            let is_closed = said == "closed" && !bed.is_in_data && event != "sweep";
+            let is_closed = said == "closed" && !bed.is_in_data() && event != "sweep";
             assert!(is_closed || said.contains("FN001"), "{event}: {said}");
             assert_ne!(client.ask(WRITE).await, "+OK", "{event}");
         }
@@ -159,8 +154,7 @@ async fn a_successor_does_not_disturb_the_next_borrower() {
         if step == "LIST" && root.ask(&["COMMAND", "INFO", "vadd"]).await == "[nil]" {
             continue;
         }
-        let text = stall.in_front(&bed.config_text(), bed.direct());
-        let (one, slow) = (bed.gateway().await, bed.gateway_of(&text, |_| {}).await);
+        let (one, slow) = (bed.gateway().await, bed.gateway_at(stall.address).await);
         let mut successor = bed.holder(slow.address, &[("stock/1", 1)]).await;
         let mut idle = keeper(&bed, one.address).await;
         let mut borrowed = keeper(&bed, one.address).await;

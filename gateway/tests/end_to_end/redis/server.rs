@@ -9,8 +9,10 @@ use gateway::backend::redis::{check, install, uninstall};
 use gateway::net::upstream::InstallError;
 use gateway::telemetry::findings::Severity;
 
-use crate::common::redis::{Client, RedisBed, assert_code, command, run, with_invoices};
-use crate::common::{granted, in_time, until};
+use crate::common::redis::{
+    Client, INVOICES, RedisBed, assert_code, command, run, with_first_rule,
+};
+use crate::common::{GatewayConfig, granted, in_time, until};
 
 /// Repeats a command until it gets the wanted reply.
 #[track_caller]
@@ -46,8 +48,7 @@ async fn clients_are_refused_if_a_restart_loses_the_users() {
     let gateways_own = install::text(&bed.redis());
     let port = bed.server.port().to_string();
     for (keeps_own_user, is_replica) in [(false, false), (true, true), (true, false)] {
-        bed.server.crash();
-        bed.server.run().unwrap();
+        bed.crash_and_run();
         let mut anybody = Client::connect(bed.direct()).await;
         if is_replica {
             // The gateway must refuse clients on a replica that has lost the fence's users too,
@@ -74,7 +75,7 @@ async fn clients_are_refused_if_a_restart_loses_the_users() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unsafe_acl_changes_stop_the_service() {
     let bed = RedisBed::new().await;
-    let gateway = Arc::new(bed.make_gateway(&bed.config_text(), |_| {}));
+    let gateway = Arc::new(bed.make_gateway(&bed.settings(), |_| {}));
     let running = run(Arc::clone(&gateway)).await;
     let mut app = bed.app(running.address).await;
     gateway.look_again().await.unwrap();
@@ -98,7 +99,7 @@ async fn unsafe_acl_changes_stop_the_service() {
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_from_before_the_fence_lose_their_rights() {
     let mut bed = RedisBed::new().await;
-    bed.server = lockd_testbed::redis::start(&[]).unwrap();
+    *bed.own_server() = lockd_testbed::redis::start(&[]).unwrap();
     let mut old = Client::connect(bed.direct()).await;
     assert_eq!(old.ask(&["SET", "orders:1", "early"]).await, "+OK");
     let mut waiting = Client::connect(bed.direct()).await;
@@ -157,7 +158,7 @@ async fn deletes_and_restores_do_not_lower_marks() {
         let copy = ["COPY", "lockd:fence", "saved", "REPLACE"];
         assert_eq!(root.ask(&copy).await, ":1");
         bed.cell = granted(&[("orders/1", new)], 1000);
-        let gateway = Arc::new(bed.make_gateway(&bed.config_text(), |_| {}));
+        let gateway = Arc::new(bed.make_gateway(&bed.settings(), |_| {}));
         let of_new = run(Arc::clone(&gateway)).await;
         bed.holder(of_new.address, &[("orders/1", new)]).await;
         match restored {
@@ -263,7 +264,7 @@ async fn the_first_releases_fence_is_upgraded_with_marks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn installing_leaves_an_administrator() {
     let mut bed = RedisBed::new().await;
-    bed.server = lockd_testbed::redis::start(&[]).unwrap();
+    *bed.own_server() = lockd_testbed::redis::start(&[]).unwrap();
     let install = async |admin| install::install(&bed.redis(), Some(admin)).await;
     let refused = install("redis://127.0.0.1").await;
     assert!(
@@ -312,7 +313,7 @@ async fn access(root: &mut Client) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn uninstalling_gives_everything_back() {
     let mut bed = RedisBed::new().await;
-    bed.server = lockd_testbed::redis::start(&[]).unwrap();
+    *bed.own_server() = lockd_testbed::redis::start(&[]).unwrap();
     let mut root = Client::connect(bed.direct()).await;
     for user in [
         &["root", "on", ">root", "~*", "&*", "+@all"][..],
@@ -396,13 +397,10 @@ async fn a_refusal_says_which_setting_lets_it_pass() {
     // The refused command works once the configuration is changed as its error message advises.
     let (_, line) = said[2].split_once("set commands = \"").unwrap();
     let (commands, _) = line.split_once('"').unwrap();
-    let text = bed.config_text().replace(
-        "password = \"app\"",
-        &format!("password = \"app\"\ncommands = \"{commands}\""),
-    );
-    let root = Some("redis://root:root@h");
-    install::install(&bed.redis_of(&text), root).await.unwrap();
-    let gateway = bed.gateway_of(&text, |_| {}).await;
+    let keys = format!("name = 'app'\npassword = 'app'\ncommands = '{commands}'");
+    let settings = bed.settings_for_app(&keys);
+    bed.install(&settings).await;
+    let gateway = bed.gateway_of(&settings, |_| {}).await;
     let mut app = bed.app(gateway.address).await;
     assert!(app.ask(&["CLIENT", "LIST"]).await.starts_with("$id="));
 }
@@ -410,22 +408,18 @@ async fn a_refusal_says_which_setting_lets_it_pass() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_with_other_rules_admits_no_holder() {
     let bed = RedisBed::new().await;
-    let fewer = bed.config_text().replace("\"free:*\"", "\"*\"");
-    let more = with_invoices(&fewer);
-    let install = async |text: &str| {
-        let root = Some("redis://root:root@h");
-        install::install(&bed.redis_of(text), root).await.unwrap();
-    };
-    let problems = async |text: &str| {
-        let found = check::check(&bed.redis_of(text)).await.unwrap();
+    let fewer = bed.settings().with_server("free = ['*']");
+    let more = with_first_rule(INVOICES, &fewer);
+    let problems = async |settings: &GatewayConfig| {
+        let found = check::check(&bed.redis_of(settings)).await.unwrap();
         found.iter().any(|one| one.severity == Severity::Problem)
     };
-    install(&fewer).await;
+    bed.install(&fewer).await;
     let one = bed.gateway_of(&fewer, |_| {}).await;
     let mut before = bed.holder(one.address, &[("stock/1", 5)]).await;
     assert_eq!(before.ask(&["SET", "invoice:1", "free"]).await, "+OK");
 
-    install(&more).await;
+    bed.install(&more).await;
     assert!(problems(&fewer).await && !problems(&more).await);
     // After guard rules are added, a connected holder can still write its own keys, but not the
     // newly guarded ones, even after it releases its ticket.
@@ -447,10 +441,10 @@ async fn a_gateway_with_other_rules_admits_no_holder() {
     // Writes that need no ticket continue, and so do holders when the same rules are installed
     // again.
     assert_eq!(app.ask(&["SET", "session:1", "x"]).await, "+OK");
-    install(&more).await;
+    bed.install(&more).await;
     assert_eq!(holder.ask(&["SET", "invoice:1", "newer"]).await, "+OK");
 
-    install(&fewer).await;
+    bed.install(&fewer).await;
     assert!(problems(&more).await && !problems(&fewer).await);
     assert_eq!(holder.ask(&["SET", "invoice:1", "free"]).await, "+OK");
     let mut other = bed.app(two.address).await;
@@ -470,11 +464,10 @@ async fn a_gateway_with_other_rules_admits_no_holder() {
 async fn all_unguarded_keys_can_be_free() {
     let bed = RedisBed::new().await;
     let carts = "[[guard]]\nkeys = \"user:{id}:cart\"\nlock = \"carts/{id}\"\n";
-    let text = bed.config_text().replace("\"free:*\"", "\"*\"");
-    let text = text.replacen("[[guard]]", &format!("{carts}[[guard]]"), 1);
-    let root = Some("redis://root:root@h");
-    install::install(&bed.redis_of(&text), root).await.unwrap();
-    let gateway = bed.gateway_of(&text, |_| {}).await;
+    let settings = bed.settings().with_server("free = ['*']");
+    let settings = with_first_rule(carts, &settings);
+    bed.install(&settings).await;
+    let gateway = bed.gateway_of(&settings, |_| {}).await;
     let mut app = bed.app(gateway.address).await;
     for key in [
         "user:7",

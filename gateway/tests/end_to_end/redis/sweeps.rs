@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use gateway::backend::redis::install::install;
-
-use crate::common::redis::{Client, ROOT, RedisBed, assert_code, with_invoices};
+use crate::common::redis::{Client, RedisBed, assert_code};
 use crate::common::{Running, granted, until};
 
 /// The number of lock names in the test, chosen so that the sweep has to read more than one page of
@@ -26,9 +24,7 @@ async fn use_names(bed: &RedisBed, gateway: &Running, count: u64) {
 
 async fn sweeper(bed: &RedisBed) -> Running {
     let interval = Some(Duration::from_millis(20));
-    let text = bed.config_text();
-    bed.gateway_of(&text, |it| it.sweep_interval = interval)
-        .await
+    bed.gateway_with(|it| it.sweep_interval = interval).await
 }
 
 async fn has_mark(root: &mut Client, lock: &str) -> bool {
@@ -74,8 +70,7 @@ async fn holder_survives_a_sweep_and_new_rules() {
     let mut holder = bed.holder(gateway.address, &[("orders/1", 2)]).await;
     use_names(&bed, &gateway, 2).await;
     until(async || !has_mark(&mut root, "items/10").await).await;
-    let rules = bed.redis_of(&with_invoices(&bed.config_text()));
-    install(&rules, ROOT).await.unwrap();
+    bed.install(&bed.settings_with_invoices()).await;
     assert_eq!(holder.ask(&["SET", "orders:1", "held"]).await, "+OK");
 }
 

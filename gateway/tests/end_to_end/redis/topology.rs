@@ -1,5 +1,6 @@
 //! Redis with several nodes: the gateway follows the primary, by probing or through Sentinel, and
-//! `install`, `check` and `uninstall` cover every node.
+//! `install`, `check` and `uninstall` cover every node. Tests with a promotion use etcd, because
+//! the gateway then queries a real lock service.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -11,7 +12,7 @@ use lockd_testbed::Server;
 
 use crate::common::etcd::Etcd;
 use crate::common::redis::{Client, REPLICATING, ROOT, RedisBed, assert_code, command};
-use crate::common::{GatewayProcess, run_gateway, start_gateway, start_with, until};
+use crate::common::{GatewayConfig, run_gateway, start_gateway, start_with, until};
 use crate::monitoring::{get, metric};
 
 /// A private Sentinel that monitors the primary `shop`, and requires the password `watch`.
@@ -42,14 +43,14 @@ impl Sentinel {
 
     /// Returns the test configuration with two Sentinels in place of `host`: this one, and one that
     /// is down.
-    fn config_text(&self, bed: &RedisBed) -> String {
+    fn settings(&self, bed: &RedisBed) -> GatewayConfig {
         let sentinels = format!(
             "sentinels = [\"127.0.0.1:{}\", \"{}\"]\nmaster = \"shop\"\n\
              sentinel_password = \"watch\"",
             closed_port(),
             self.address
         );
-        with_servers(bed, &sentinels)
+        bed.settings_for_servers(&sentinels)
     }
 }
 
@@ -60,11 +61,6 @@ fn closed_port() -> u16 {
     lockd_testbed::free_ports(1).unwrap()[0]
 }
 
-fn with_servers(bed: &RedisBed, servers: &str) -> String {
-    let single = format!("host = \"127.0.0.1\"\nport = {}", bed.server.port());
-    bed.config_text().replace(&single, servers)
-}
-
 /// A primary and its replica, with an administrator and without the fence.
 async fn pair(settings: &[&str]) -> (RedisBed, RedisBed) {
     let (one, two) = (RedisBed::bare(settings), RedisBed::bare(settings));
@@ -73,14 +69,6 @@ async fn pair(settings: &[&str]) -> (RedisBed, RedisBed) {
     two.follow(&one).await;
     one.await_replication("state=online").await;
     (one, two)
-}
-
-/// Starts a gateway process with a real lock service, because the gateway queries that service
-/// after each promotion.
-fn serve(bed: &RedisBed, text: &str, etcd: &Etcd) -> GatewayProcess {
-    let file = bed.dir.path().join("gateway.toml");
-    std::fs::write(&file, etcd.in_place_of_cell(text)).unwrap();
-    start_gateway(&file)
 }
 
 /// Connects and writes under the ticket, again and again, until the write arrives on `primary`.
@@ -104,9 +92,9 @@ async fn write_at(primary: &RedisBed, gateway: SocketAddr, ticket: &str, value: 
 async fn the_gateway_follows_a_switchover_and_a_crash() {
     let (etcd, (one, mut two)) = (Etcd::start(), pair(REPLICATING).await);
     let hosts = format!("host = \"{},{}\"", two.direct(), one.direct());
-    let text = with_servers(&one, &hosts);
-    install(&one.redis_of(&text), ROOT).await.unwrap();
-    let gateway = serve(&one, &text, &etcd);
+    let settings = one.settings_for_servers(&hosts);
+    one.install(&settings).await;
+    let gateway = etcd.serve(settings, &one.dir);
     let first = etcd.lock("orders/1");
     write_at(&one, gateway.address, &first.ticket(), "first").await;
 
@@ -120,7 +108,7 @@ async fn the_gateway_follows_a_switchover_and_a_crash() {
         "FN001",
     );
 
-    two.server.crash();
+    two.own_server().crash();
     until(async || {
         let mut app = Client::connect(gateway.address).await;
         app.ask(&["PING"]).await.starts_with("-MASTERDOWN")
@@ -137,9 +125,9 @@ async fn the_gateway_follows_a_switchover_and_a_crash() {
 async fn the_gateway_follows_sentinel() {
     let (etcd, (one, two)) = (Etcd::start(), pair(REPLICATING).await);
     let sentinel = Sentinel::start(&one, AS_ROOT).await;
-    let text = sentinel.config_text(&one);
-    install(&one.redis_of(&text), ROOT).await.unwrap();
-    let gateway = serve(&one, &text, &etcd);
+    let settings = sentinel.settings(&one);
+    one.install(&settings).await;
+    let gateway = etcd.serve(settings, &one.dir);
     let holder = etcd.lock("orders/1");
     let mut before = one.app(gateway.address).await;
     assert_eq!(
@@ -161,10 +149,8 @@ async fn a_sentinel_that_missed_the_failover_is_not_followed() {
     };
     let (behind, mut current) = (start(&old, 0), start(&new, 1));
     let both = [behind.address(), current.address()];
-    let text = with_servers(&new, &format!("sentinels = {both:?}\nmaster = \"shop\""));
-    let file = new.dir.path().join("gateway.toml");
-    std::fs::write(&file, text).unwrap();
-    let gateway = start_gateway(&file);
+    let settings = new.settings_for_servers(&format!("sentinels = {both:?}\nmaster = \"shop\""));
+    let gateway = start_gateway(&settings.write(&new.dir));
     let mut app = new.app(gateway.address).await;
 
     current.crash();
@@ -191,9 +177,9 @@ async fn the_data_fence_follows_sentinel() {
     two.follow(&one).await;
     one.await_replication("state=online").await;
     let (etcd, sentinel) = (Etcd::start(), Sentinel::start(&one, AS_ROOT).await);
-    let text = sentinel.config_text(&one);
-    install(&one.redis_of(&text), None).await.unwrap();
-    let gateway = serve(&one, &text, &etcd);
+    let settings = sentinel.settings(&one);
+    install(&one.redis_of(&settings), None).await.unwrap();
+    let gateway = etcd.serve(settings, &one.dir);
     let first = etcd.lock("orders/1");
     write_at(&one, gateway.address, &first.ticket(), "before").await;
     let mut client = Client::connect(gateway.address).await;
@@ -214,11 +200,8 @@ async fn the_data_fence_follows_sentinel() {
 async fn install_check_and_uninstall_cover_every_node() {
     let (one, two) = pair(REPLICATING).await;
     let sentinel = Sentinel::start(&one, AS_ROOT).await;
-    let (text, file) = (
-        sentinel.config_text(&one),
-        one.dir.path().join("nodes.toml"),
-    );
-    std::fs::write(&file, &text).unwrap();
+    let settings = sentinel.settings(&one);
+    let file = settings.write(&one.dir);
     let install_at = |server: &str| {
         let admin = format!("redis://root:root@{server}");
         run_gateway(&["install", "--admin", &admin], &file)
@@ -230,7 +213,7 @@ async fn install_check_and_uninstall_cover_every_node() {
     assert_eq!(run_gateway(&["check"], &file).0, Some(0));
 
     let mut replica = two.root().await;
-    let config = one.redis_of(&text);
+    let config = one.redis_of(&settings);
     for (change, words) in [
         (
             ["ACL", "SETUSER", "app", "+flushall"],
@@ -258,7 +241,7 @@ async fn install_check_and_uninstall_cover_every_node() {
 async fn a_running_gateway_reports_a_replica_without_the_fence_and_keeps_serving() {
     let (one, two) = pair(REPLICATING).await;
     let sentinel = Sentinel::start(&one, AS_ROOT).await;
-    let by_sentinel = sentinel.config_text(&one);
+    let by_sentinel = sentinel.settings(&one);
     let config = one.redis_of(&by_sentinel);
     install(&config, ROOT).await.unwrap();
     // A node that is down is no problem, and hides none.
@@ -269,7 +252,7 @@ async fn a_running_gateway_reports_a_replica_without_the_fence_and_keeps_serving
         metric(&metrics, "lockd_gateway_problems", "")
     };
     let mut gateways = Vec::new();
-    for (bed, text, change) in [
+    for (bed, settings, change) in [
         (
             &one,
             by_sentinel,
@@ -277,13 +260,13 @@ async fn a_running_gateway_reports_a_replica_without_the_fence_and_keeps_serving
         ),
         (
             &two,
-            with_servers(&one, &hosts),
+            one.settings_for_servers(&hosts),
             &["ACL", "DELUSER", "lockd-gateway"],
         ),
     ] {
         two.root().await.ask(change).await;
-        let [file, log] = ["gateway.toml", "log"].map(|name| bed.dir.path().join(name));
-        std::fs::write(&file, format!("metrics = 'unix:metrics'\n{text}")).unwrap();
+        let file = settings.with("metrics = 'unix:metrics'").write(&bed.dir);
+        let log = bed.dir.path().join("log");
         let mut serve = Command::new(env!("CARGO_BIN_EXE_gateway"));
         serve.args(["serve", "--config"]).arg(file);
         serve.stderr(std::fs::File::create(&log).unwrap());
@@ -309,16 +292,16 @@ async fn a_running_gateway_reports_a_replica_without_the_fence_and_keeps_serving
 async fn install_does_not_lock_out_sentinel() {
     let (one, two) = pair(REPLICATING).await;
     let sentinel = Sentinel::start(&one, "").await;
-    let assert_refused = async |text: String, words: &str| {
-        let error = install(&one.redis_of(&text), ROOT).await.unwrap_err();
+    let assert_refused = async |settings: GatewayConfig, words: &str| {
+        let error = install(&one.redis_of(&settings), ROOT).await.unwrap_err();
         assert!(error.to_string().contains(words), "{error}");
         for bed in [&one, &two] {
             let users = bed.root().await.ask(&["ACL", "USERS"]).await;
             assert_eq!(users, "[$default $root]");
         }
     };
-    for text in [one.config_text(), sentinel.config_text(&one)] {
-        assert_refused(text, "Sentinel logs in as \"default\"").await;
+    for settings in [one.settings(), sentinel.settings(&one)] {
+        assert_refused(settings, "Sentinel logs in as \"default\"").await;
     }
     drop(sentinel);
     for bed in [&one, &two] {
@@ -330,16 +313,20 @@ async fn install_does_not_lock_out_sentinel() {
     let anonymous = ["CONFIG", "SET", "masteruser", ""];
     assert_eq!(one.root().await.ask(&anonymous).await, "+OK");
     let hosts = format!("host = \"{},{}\"", one.direct(), two.direct());
-    assert_refused(with_servers(&one, &hosts), "this node replicates as").await;
+    assert_refused(one.settings_for_servers(&hosts), "this node replicates as").await;
     let hosts = format!("host = \"{},127.0.0.1:{}\"", two.direct(), closed_port());
-    assert_refused(with_servers(&one, &hosts), "cannot log in to the node").await;
+    assert_refused(
+        one.settings_for_servers(&hosts),
+        "cannot log in to the node",
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn a_node_that_refuses_the_administrator_is_named_with_advice_to_pass_admin() {
     let (one, two) = pair(REPLICATING).await;
     let hosts = format!("host = \"{},{}\"", one.direct(), two.direct());
-    let config = one.redis_of(&with_servers(&one, &hosts));
+    let config = one.redis_of(&one.settings_for_servers(&hosts));
     let mut anybody = Client::connect(two.direct()).await;
     let node = two.direct();
     // The replica first refuses a command of the checks, and then the login.
@@ -364,12 +351,9 @@ async fn a_node_that_refuses_the_administrator_is_named_with_advice_to_pass_admi
 async fn sentinel_clients_are_sent_to_the_gateway() {
     let (one, _two) = pair(REPLICATING).await;
     let sentinel = Sentinel::start(&one, AS_ROOT).await;
-    let (text, file) = (
-        sentinel.config_text(&one),
-        one.dir.path().join("nodes.toml"),
-    );
-    install(&one.redis_of(&text), ROOT).await.unwrap();
-    std::fs::write(&file, &text).unwrap();
+    let settings = sentinel.settings(&one);
+    let file = settings.write(&one.dir);
+    one.install(&settings).await;
     let gateway = start_gateway(&file);
     let own = format!("[$127.0.0.1 ${}]", gateway.address.port());
     let find = ["SENTINEL", "get-master-addr-by-name", "shop"];

@@ -60,12 +60,7 @@ const OPEN: &[&str] = &[
 async fn guarded() -> (RedisBed, Running, Forwarder) {
     let bed = RedisBed::with(OPEN).await;
     let forwarder = Forwarder::to(bed.direct()).await.unwrap();
-    let port = |port: u16| format!("port = {port}\n");
-    let between = port(forwarder.address.port());
-    let text = bed
-        .config_text()
-        .replace(&port(bed.server.port()), &between);
-    let gateway = bed.gateway_of(&text, |_| {}).await;
+    let gateway = bed.gateway_at(forwarder.address).await;
     bed.app(gateway.address).await;
     forwarder.line.set_filter(Some(close_admin_connections));
     let everything = ["on", "nopass", "~*", "&*", "+@all"];

@@ -1,10 +1,9 @@
 //! A stale holder's script or transaction takes effect as a whole or not at all, under both fences.
 //! Each of them takes a job from a free queue, and books it on a guarded key.
 
-use gateway::backend::redis::install::install;
 use rustix::process::Signal;
 
-use crate::common::redis::{Client, ROOT, RedisBed, assert_code, command, show, with_invoices};
+use crate::common::redis::{Client, RedisBed, assert_code, command, show};
 use crate::common::stall::Stall;
 use crate::common::start_gateway;
 
@@ -107,7 +106,7 @@ async fn a_script_behind_a_refused_ticket_takes_no_job() {
         let former = bed.holder(gateway.address, &[("orders/1", 5)]).await;
         bed.holder(gateway.address, &[("orders/1", 6)]).await;
         // The data fence sees the script's guarded key, for which the connection has no ticket.
-        let code = if bed.is_in_data { "FN002" } else { "FN001" };
+        let code = if bed.is_in_data() { "FN002" } else { "FN001" };
         for mut old in [former, bed.app(gateway.address).await] {
             let pipeline = [show(&[("orders/1", 5)]), scripts.concat()].concat();
             assert_code(&send(&mut old, &pipeline).await, "FN001");
@@ -137,8 +136,7 @@ async fn the_server_refuses_the_whole_while_the_holders_gateway_is_paused() {
         bed.holder(two.address, &[("orders/1", 1)]).await;
         for (token, is_script) in [(5, false), (7, true)] {
             let stall = Stall::start(bed.direct()).await;
-            let file = bed.dir.path().join("gateway.toml");
-            std::fs::write(&file, stall.in_front(&bed.config_text(), bed.direct())).unwrap();
+            let file = bed.settings_at(stall.address).write(&bed.dir);
             let paused = start_gateway(&file);
             let mut old = bed.holder(paused.address, &[("orders/1", token)]).await;
             let (last, word) = match is_script {
@@ -171,8 +169,8 @@ async fn new_rules_give_a_stale_holder_no_script_back() {
     let mut released = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     assert_eq!(released.ask(&["FENCE", "TICKET"]).await, "+OK");
     assert_eq!(released.ask(&["PING"]).await, "+PONG");
-    let text = with_invoices(&bed.config_text());
-    install(&bed.redis_of(&text), ROOT).await.unwrap();
+    let settings = bed.settings_with_invoices();
+    bed.install(&settings).await;
     assert_code(&send(&mut stale, &scripts[0]).await, "FN001");
     assert_booked(&bed, 0).await;
     assert_eq!(released.ask(&["EVAL", "return 7", "0"]).await, ":7");

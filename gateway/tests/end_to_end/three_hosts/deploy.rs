@@ -12,10 +12,10 @@ use lockd_testbed::Server;
 use lockd_testbed::manual::blocks;
 
 use super::{Host, Init, UPDATE, in_namespaces, output, read, script};
+use crate::common::Database;
 use crate::common::production::{
-    Kind, Site, cron_command, crontab_variables, printed, programs, retry,
+    ORDERS, Site, cron_command, crontab_variables, printed, programs, retry,
 };
-use crate::postgres::production::{ORDERS, query, writes};
 
 const PAGE: &str = "../docs/operate/production.md";
 
@@ -92,7 +92,7 @@ fn a_run_that_is_killed_after_each_step_is_finished_by_the_next() {
         assert_eq!(interruptions, 3 * 4 + 1 + 2);
         team.own.run("root", "rm /usr/local/bin/ssh");
         team.hosts[0].run("jobs", &tick(UPDATE, cron_command()));
-        assert_eq!(writes(&team.site, &team.server), [1; 3]);
+        assert_eq!(team.site.writes(&team.server), [1; 3]);
 
         let prepared = "lockd/cell/node-4";
         team.own.run("jobs", &format!("mkdir -p {prepared}/data"));
@@ -117,7 +117,7 @@ struct Team {
 
 impl Team {
     fn new() -> Team {
-        let site = Site::on_test_hosts(Kind::Postgres);
+        let site = Site::on_test_hosts(Database::Postgres);
         let server = start_database(&site);
         let own = Host::boot("own", "10.0.3.1", Init::Shell);
         own.receive(
@@ -180,7 +180,7 @@ impl Team {
         let roles = "select rolname, rolpassword from pg_authid order by 1";
         let own = "find lockd -path '*cell*' -type f -printf '%p %C@\n'";
         let mut all = Vec::from_iter(self.hosts.iter().map(|it| it.run("root", INVENTORY)));
-        all.push(query(&self.site, &self.server, "shop", roles));
+        all.push(self.site.psql(&self.server, "shop", roles));
         all.push(self.own.run("jobs", own));
         all
     }
@@ -260,7 +260,7 @@ impl Team {
         second.run("jobs", &tick(&update(42), &job));
         first.run("root", &format!("kill -CONT {psql}"));
         retry(|| first.try_run("jobs", "cat said; grep -qE 'ERROR|was lost' said"));
-        assert_eq!(writes(&self.site, &self.server), [1, 1, 0]);
+        assert_eq!(self.site.writes(&self.server), [1, 1, 0]);
 
         let unlocked = third.try_run("jobs", &tick(UPDATE, "./nightly"));
         assert!(unlocked.unwrap_err().contains("FN002"));
@@ -291,7 +291,7 @@ fn start_database(site: &Site) -> Server {
         set role master;
         {job_user}"
     );
-    query(site, &server, "postgres", &sql);
+    site.psql(&server, "postgres", &sql);
     server
 }
 

@@ -10,30 +10,26 @@ use lockd_testbed::manual::blocks;
 use super::{
     Host, Init, Installation, UPDATE, follow_page, for_server, in_namespaces, read, script,
 };
-use crate::common::production::{Kind, Site, cron_command, printed, retry, with_backups_prepared};
-use crate::{mysql, postgres};
+use crate::common::Database;
+use crate::common::production::{Site, cron_command, printed, retry, with_backups_prepared};
 
 #[test]
 #[ignore = "needs root, for namespaces"]
 fn recipes_grow_and_remove_an_installation_in_postgresql() {
-    in_namespaces(Init::Systemd, || follow_recipes(Kind::Postgres));
+    in_namespaces(Init::Systemd, || follow_recipes(Database::Postgres));
 }
 
 /// Runs on MySQL if `LOCKD_MYSQLD` is set.
 #[test]
 #[ignore = "needs root, for namespaces"]
 fn recipes_grow_and_remove_an_installation_in_mariadb_or_mysql() {
-    in_namespaces(Init::Systemd, || follow_recipes(Kind::Mysql));
+    in_namespaces(Init::Systemd, || follow_recipes(Database::Mysql));
 }
 
-fn follow_recipes(kind: Kind) {
+fn follow_recipes(kind: Database) {
     let site = Site::on_test_hosts(kind);
-    let start = match kind {
-        Kind::Postgres => postgres::production::start_primary,
-        Kind::Mysql => mysql::production::start_primary,
-    };
-    let server = start(&site);
-    let written = || writes(kind, &site, &server);
+    let server = site.start_primary();
+    let written = || site.writes(&server);
     let Installation { own, hosts, url } =
         follow_page(&site, Init::Systemd, &[&server], written, || {});
     let mut reader = Reader {
@@ -46,7 +42,7 @@ fn follow_recipes(kind: Kind) {
     };
     reader.add_account();
     reader.add_machine();
-    let old = reader.move_database(start(&reader.site));
+    let old = reader.move_database(reader.site.start_primary());
     reader.use_as_staging(&old);
     reader.add_database();
     reader.run_in_container();
@@ -57,7 +53,7 @@ fn follow_recipes(kind: Kind) {
 
 /// The installation of a reader who follows the page.
 struct Reader {
-    kind: Kind,
+    kind: Database,
     site: Site,
     /// The server that the jobs should reach.
     server: Server,
@@ -133,7 +129,7 @@ impl Reader {
     fn add_database(&self) {
         let heading = "## A second database";
         self.query("create database billing");
-        if self.kind == Kind::Postgres {
+        if self.kind == Database::Postgres {
             let ([line], [grant]) = (documented(heading, "text"), documented(heading, "sql"));
             let path = self.query("show hba_file");
             fs::write(
@@ -234,12 +230,12 @@ impl Reader {
 
     #[track_caller]
     fn assert_writes(&self, server: &Server, host: &Host, account: &str, job: &str) {
-        let expected = writes(self.kind, &self.site, server).map(|count| count + 1);
+        let expected = self.site.writes(server).map(|count| count + 1);
         let said = host.run(
             account,
             &format!("{UPDATE} | DATABASE_URL='{}' {job}", self.url),
         );
-        assert_eq!(writes(self.kind, &self.site, server), expected, "{said}");
+        assert_eq!(self.site.writes(server), expected, "{said}");
     }
 
     fn start_host(&self, name: &str, address: &str) -> Host {
@@ -270,10 +266,7 @@ impl Reader {
     }
 
     fn query(&self, sql: &str) -> String {
-        match self.kind {
-            Kind::Postgres => postgres::production::query(&self.site, &self.server, "shop", sql),
-            Kind::Mysql => mysql::production::query(&self.site, &self.server, sql),
-        }
+        self.site.query(&self.server, sql)
     }
 }
 
@@ -306,13 +299,6 @@ fn units(host: &Host, pattern: &str) -> String {
 fn verify(host: &Host, url: &str) -> String {
     let said = host.run("jobs", &format!("URL='{url}' gateway verify --login URL"));
     printed(&said, "server:").to_owned()
-}
-
-fn writes(kind: Kind, site: &Site, server: &Server) -> [u32; 3] {
-    match kind {
-        Kind::Postgres => postgres::production::writes(site, server),
-        Kind::Mysql => mysql::production::writes(site, server),
-    }
 }
 
 /// Returns all `N` blocks in this language under a heading, so that a new block fails the test.

@@ -9,12 +9,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::common::etcd::Etcd;
+use crate::common::http::store_settings;
 
 pub(super) fn cell(settings: &str) -> EtcdCell {
-    let text = format!(
-        "listen = \"127.0.0.1:0\"\n[store]\ndata = \"store\"\n\
-         [locks]\nservice = \"etcd\"\n{settings}"
-    );
+    let locks = format!("[locks]\nservice = 'etcd'\n{settings}");
+    let text = store_settings().without("cell").with(&locks).to_string();
     let config = Config::parse(Path::new("etcd.toml"), &text).unwrap();
     let LockService::Etcd(servers) = &config.locks else {
         panic!("not etcd")

@@ -4,20 +4,13 @@ use std::sync::Arc;
 
 use gateway::backend::postgres::check::check;
 use gateway::config::{Policy, PoolerConfig, PostgresConfig, Unguarded, UpstreamTls};
-use gateway::telemetry::findings::{Finding, Severity};
 use lockd_testbed::postgres;
 
-use self::Class::{Harmless, Note, Stops};
-use super::{assert_no_problem, code, installed, parsed, rule, run, text_with, try_install};
+use super::{assert_no_problem, code, installed, parsed, rule, run, try_install, with_rules};
 use crate::common::flood::mutate;
 use crate::common::{Bed, certificate, connect, start_server, start_server_with};
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Class {
-    Stops,
-    Harmless,
-    Note,
-}
+use crate::scenarios::commands::Class::{Harmless, Note, Stops};
+use crate::scenarios::commands::{self, Class};
 
 /// Test cases, each with a finding's class, a part of its text, SQL that causes it, and SQL that
 /// undoes any changes that `install` does not repair. The findings of a standby and of a server
@@ -113,21 +106,8 @@ const BY_SQL: &[(Class, &str, &str, &str)] = &[
     (Note, "pg_hba.conf (trust, for all) admits every client", "", ""),
 ];
 
-fn class(finding: &Finding) -> Class {
-    match (finding.severity, finding.opens) {
-        (_, true) => Stops,
-        (Severity::Problem, false) => Harmless,
-        (Severity::Note, false) => Note,
-    }
-}
-
-/// Asserts that the finding is made, and that it alone decides whether the service stops.
 async fn assert_found(config: &PostgresConfig, expected: Class, part: &str) {
-    let found = check(config).await.unwrap();
-    let is_it = |finding: &Finding| finding.what.contains(part) && class(finding) == expected;
-    assert!(found.iter().any(is_it), "{expected:?} {part}: {found:#?}");
-    let stops = found.iter().any(|finding| finding.opens);
-    assert_eq!(stops, expected == Stops, "{part}: {found:#?}");
+    commands::assert_found(&check(config).await.unwrap(), expected, part);
 }
 
 #[tokio::test]
@@ -155,7 +135,7 @@ async fn each_finding_stops_the_service_or_is_harmless() {
     }
     assert_no_problem(&config).await;
 
-    let with = |table| parsed(&bed, &text_with(&bed, &(rule(table, "a") + &rules)));
+    let with = |table| with_rules(&bed, &(rule(table, "a") + &rules));
     assert_found(&with("ordres"), Stops, "there is no table public.ordres").await;
     assert_found(&with("shop_*.a"), Harmless, "not installed for new schemas").await;
     let mut changed = config.clone();
@@ -176,14 +156,11 @@ async fn each_finding_stops_the_service_or_is_harmless() {
     assert_found(&changed, Note, "through a pooler").await;
 
     // Release 0.10.0 has revision 9.
-    let config = parsed(&bed, &text_with(&bed, &rules));
+    let config = with_rules(&bed, &rules);
     mutate(&bed, "is_guarded", "-- revision", "-- revision 9, not").await;
     assert_found(&config, Harmless, "revision 9").await;
-    run(
-        &admin,
-        "comment on schema fence is 'lockd fence, version 4'",
-    )
-    .await;
+    bed.sql("comment on schema fence is 'lockd fence, version 4'")
+        .await;
     assert_found(&config, Stops, "version 4").await;
 }
 
@@ -193,8 +170,7 @@ async fn check_and_install_refuse_a_standby() {
     let server = start_server_with(|options| options.access.push(access));
     let bed = Bed::on(Arc::new(server)).await;
     let standby = postgres::replica(&bed.server).unwrap();
-    let ports = [bed.server.port(), standby.port()].map(|port| format!(":{port}/"));
-    let config = parsed(&bed, &bed.config_text().replace(&ports[0], &ports[1]));
+    let config = parsed(&bed, &bed.settings_at(standby.address()));
     assert_found(&config, Stops, "the server is a standby").await;
     let url = standby.url("postgres", &bed.database);
     let refusal = gateway::backend::postgres::install::install(&config, Some(&url)).await;
@@ -255,7 +231,7 @@ async fn a_gateway_starts_with_harmless_problems() {
     let bed = Bed::new().await;
     let changes = "drop table stock;
         alter table orders disable trigger user; alter table orders enable trigger user";
-    run(&bed.admin().await, changes).await;
+    bed.sql(changes).await;
     let gateway = bed.gateway_process();
     let app = connect(&bed.url("app", gateway.address)).await;
     let write = "update orders set v = 'x'";

@@ -1,18 +1,16 @@
 //! The guide to migrations, run as it is written, with a lock service and `lockd lock`.
 
 use std::fs;
-use std::path::Path;
 use std::process::{Command, Stdio};
 
-use gateway::config::{Config, LockService, Upstream};
-use gateway::process;
 use lockd::dev::DevCell;
 use lockd_testbed::manual::block_with;
-use tokio::task::JoinHandle;
 
-use super::{assert_no_problem, code, installed, rule, run, text_with};
+use super::{assert_no_problem, code, installed, rule, run, settings_with};
+use crate::common::production::search_path;
 use crate::common::suite::outputs;
-use crate::common::{Bed, attempt, until};
+use crate::common::{Bed, Running, attempt, until};
+use crate::lock_service::cell::bind;
 
 const GUIDE: &str = include_str!("../../../../../docs/gateway/migrations.md");
 
@@ -20,36 +18,25 @@ const GUIDE: &str = include_str!("../../../../../docs/gateway/migrations.md");
 /// owns.
 async fn guarded_bed() -> Bed {
     let bed = Bed::new().await;
-    run(&bed.admin().await, "alter table orders owner to app").await;
+    bed.sql("alter table orders owner to app").await;
     installed(&bed, block_with(GUIDE, "toml", "migration_lock")).await;
     bed
 }
 
-/// A lock service, a gateway, and a directory to run commands in.
-struct Site {
+/// The guide's database, behind a gateway with a real cell, and a directory to run commands in.
+struct Project {
+    gateway: Running,
     bed: Bed,
     cell: DevCell,
-    port: String,
-    serving: JoinHandle<()>,
 }
 
-impl Site {
-    async fn new() -> Site {
+impl Project {
+    async fn new() -> Project {
         let (bed, cell) = (guarded_bed().await, DevCell::start(None).unwrap());
-        let text = text_with(&bed, block_with(GUIDE, "toml", "migration_lock"));
-        let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
-        config.locks = LockService::Lockd(cell.gateway_config());
-        if let Upstream::Postgres(postgres) = &mut config.upstream {
-            postgres.fenced_users = vec!["app".into()];
-        }
-        let (address, serving) = process::bind(&config).await.unwrap();
-        let address = address.to_string();
-        Site {
-            bed,
-            cell,
-            port: address.rsplit(':').next().unwrap().to_owned(),
-            serving: tokio::spawn(serving),
-        }
+        let settings = settings_with(&bed, block_with(GUIDE, "toml", "migration_lock"));
+        let settings = settings.with_server("fenced_users = ['app']");
+        let gateway = bind(&settings.with_cell(&cell.gateway_config()).write(&bed.dir)).await;
+        Project { gateway, bed, cell }
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -61,15 +48,9 @@ impl Site {
     }
 
     fn shell(&self, script: &str) -> Command {
-        let programs = Path::new(env!("CARGO_BIN_EXE_gateway")).parent().unwrap();
-        let path = format!(
-            "{}:{}:{}:{}",
-            programs.display(),
-            outputs("migrations").join("bin").display(),
-            lockd_testbed::postgres::programs().unwrap().display(),
-            std::env::var("PATH").unwrap()
-        );
-        let (port, database) = (&self.port, &self.bed.database);
+        let tools = outputs("migrations").join("bin");
+        let path = format!("{}:{}", tools.display(), search_path());
+        let (port, database) = (&self.gateway.address.port().to_string(), &self.bed.database);
         let url = format!("postgresql+psycopg://app@127.0.0.1:{port}/{database}");
         let mut shell = Command::new("sh");
         shell
@@ -91,12 +72,6 @@ impl Site {
         } else {
             Err(text)
         }
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        self.serving.abort();
     }
 }
 
@@ -151,34 +126,32 @@ async fn a_table_lock_keeps_holders_of_rows_waiting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workers_that_share_the_lock_wait_for_a_migration() {
-    let site = Site::new().await;
-    site.write(
+    let project = Project::new().await;
+    project.write(
         "work",
         "#!/bin/sh\npsql -c \"insert into orders select 42, min(v) from orders\"\n",
     );
     // The migration pauses until its standard input is closed.
     let migration = "\\! touch begun; cat\nupdate orders set v = 'migrated';\n";
-    site.write("migration.sql", migration);
-    let mut migration = site.shell(block_with(GUIDE, "sh", "migration.sql"));
+    project.write("migration.sql", migration);
+    let mut migration = project.shell(block_with(GUIDE, "sh", "migration.sql"));
     let mut migration = migration.stdin(Stdio::piped()).spawn().unwrap();
-    until(async || site.bed.dir.path().join("begun").exists()).await;
-    let mut worker = site
+    until(async || project.bed.dir.path().join("begun").exists()).await;
+    let mut worker = project
         .shell(block_with(GUIDE, "sh", "--shared"))
         .spawn()
         .unwrap();
     until(async || {
-        site.run("lockd who migrate")
+        project
+            .run("lockd who migrate")
             .is_ok_and(|it| it.contains("shared"))
     })
     .await;
     drop(migration.stdin.take());
     assert!(migration.wait().unwrap().success());
     assert!(worker.wait().unwrap().success());
-    let admin = site.bed.admin().await;
-    let seen = admin
-        .query_one("select v from orders where id = 42", &[])
-        .await;
-    assert_eq!(seen.unwrap().get::<_, &str>(0), "migrated");
+    let seen = project.bed.sql("select v from orders where id = 42").await;
+    assert_eq!(seen, ["migrated"]);
 }
 
 #[tokio::test]
@@ -196,11 +169,7 @@ async fn a_key_column_changes_its_type_under_open_sessions() {
     let holder = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let writes = "update orders set v = 'x' where id = 1; update events set day = 3 - day";
     run(&holder, writes).await;
-    run(
-        &bed.admin().await,
-        "alter table orders alter id type bigint",
-    )
-    .await;
+    bed.sql("alter table orders alter id type bigint").await;
     run(&app, block_with(GUIDE, "sql", "alter id type")).await;
     assert_no_problem(&config).await;
     run(&holder, writes).await;
@@ -243,37 +212,40 @@ class Migration(migrations.Migration):
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "installs packages from PyPI"]
 async fn django_and_yoyo_migrate_under_the_lock() {
-    let site = Site::new().await;
+    let project = Project::new().await;
     let prepare = format!(
         "cd '{}'; python3 -m venv .; bin/pip install -q Django==5.2.20 'psycopg[binary]==3.3.10' \
          yoyo-migrations==9.0.0",
         outputs("migrations").display()
     );
-    site.run(&prepare).unwrap();
-    site.write("manage.py", MANAGE);
-    site.write("settings.py", SETTINGS);
-    site.write("store/__init__.py", "");
-    site.write("store/models.py", "");
-    site.write("store/migrations/__init__.py", "");
-    site.write("store/migrations/0001_note.py", DJANGO_MIGRATION);
-    let refusal = site.run("./manage.py migrate").unwrap_err();
+    project.run(&prepare).unwrap();
+    project.write("manage.py", MANAGE);
+    project.write("settings.py", SETTINGS);
+    project.write("store/__init__.py", "");
+    project.write("store/models.py", "");
+    project.write("store/migrations/__init__.py", "");
+    project.write("store/migrations/0001_note.py", DJANGO_MIGRATION);
+    let refusal = project.run("./manage.py migrate").unwrap_err();
     assert!(refusal.contains("only under a lock"), "{refusal}");
-    site.run(block_with(GUIDE, "sh", "manage.py")).unwrap();
-    assert_eq!(site.bed.value("orders").await, "django");
-    site.run("lockd lock migrate --login PGUSER -- ./manage.py migrate store zero --fake")
+    project.run(block_with(GUIDE, "sh", "manage.py")).unwrap();
+    assert_eq!(project.bed.value("orders").await, "django");
+    project
+        .run("lockd lock migrate --login PGUSER -- ./manage.py migrate store zero --fake")
         .unwrap();
-    run(&site.bed.admin().await, "alter table orders drop note").await;
-    site.run("lockd lock migrate stock/migrate --login PGUSER -- ./manage.py migrate")
+    project.bed.sql("alter table orders drop note").await;
+    project
+        .run("lockd lock migrate stock/migrate --login PGUSER -- ./manage.py migrate")
         .unwrap();
 
-    site.write("migrations/0001.sql", "update orders set v = 'yoyo';");
+    project.write("migrations/0001.sql", "update orders set v = 'yoyo';");
     let yoyo = GUIDE
         .split('`')
         .find(|it| it.contains("yoyo apply"))
         .unwrap();
-    site.run(&format!(
-        "lockd lock migrate --login DATABASE_URL -- {yoyo}"
-    ))
-    .unwrap();
-    assert_eq!(site.bed.value("orders").await, "yoyo");
+    project
+        .run(&format!(
+            "lockd lock migrate --login DATABASE_URL -- {yoyo}"
+        ))
+        .unwrap();
+    assert_eq!(project.bed.value("orders").await, "yoyo");
 }

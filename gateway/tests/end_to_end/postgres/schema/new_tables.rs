@@ -1,14 +1,13 @@
 //! Partitions, tenants and rebuilt tables are guarded without another `gateway install`.
 
-use std::process::Command;
 use std::sync::Arc;
 
 use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
-use gateway::backend::postgres::uninstall::uninstall;
 
-use super::{assert_no_problem, code, installed, parsed, rule, run, text_with, write_config};
+use super::{assert_no_problem, code, installed, parsed, rule, run, settings_with};
 use crate::common::{Bed, connect, start_gateway, start_server};
+use crate::scenarios::commands::{postgres_tool, succeed};
 
 const TABLES: &str = "
     create table events (day int, id int) partition by list (day);
@@ -63,7 +62,7 @@ fn rules() -> String {
 /// Lets `app` create tables, as the job that adds partitions does.
 async fn create_tables(bed: &Bed) {
     let grant = format!("grant create on database {} to app", bed.database);
-    run(&bed.admin().await, &grant).await;
+    bed.sql(&grant).await;
     run(&bed.bypass().await, TABLES).await;
 }
 
@@ -88,11 +87,7 @@ async fn the_event_trigger_guards_new_tables_at_once() {
     run(&job, "drop schema tenant_2 cascade").await;
     assert_no_problem(&config).await;
 
-    run(
-        &bed.admin().await,
-        "select fence.unguard('tenant_*.orders')",
-    )
-    .await;
+    bed.sql("select fence.unguard('tenant_*.orders')").await;
     let free = "create schema tenant_5 create table orders (id int);
         insert into tenant_5.orders values (1); insert into tenant_1.orders values (1, 1);
         create schema tenants create table orders (id int); insert into tenants.orders values (1)";
@@ -102,8 +97,7 @@ async fn the_event_trigger_guards_new_tables_at_once() {
 #[tokio::test]
 async fn a_function_guards_new_tables_on_hosted_servers() {
     let bed = Bed::on(Arc::new(start_server())).await;
-    let superuser = bed.server.url("postgres", &bed.database);
-    uninstall(&bed.postgres(), Some(&superuser)).await.unwrap();
+    bed.uninstall_fence().await;
     create_tables(&bed).await;
     let boss = format!(
         "create role boss login createrole in role app;
@@ -111,9 +105,12 @@ async fn a_function_guards_new_tables_on_hosted_servers() {
          grant pg_signal_backend, pg_read_all_stats to boss with admin option",
         bed.database
     );
-    run(&bed.admin().await, &boss).await;
-    let text = text_with(&bed, &rules());
-    let (config, boss) = (parsed(&bed, &text), bed.server.url("boss", &bed.database));
+    bed.sql(&boss).await;
+    let settings = settings_with(&bed, &rules());
+    let (config, boss) = (
+        parsed(&bed, &settings),
+        bed.server.url("boss", &bed.database),
+    );
     let notes = install(&config, Some(&boss)).await.unwrap();
     let remedy = notes
         .iter()
@@ -136,17 +133,11 @@ async fn a_function_guards_new_tables_on_hosted_servers() {
         create schema tenant_5 create table orders (id int)";
     run(&job, forgotten).await;
     let found = check(&config).await.unwrap();
-    assert!(
-        found[0]
-            .what
-            .starts_with("tenant_5.orders is not under guard")
-    );
-    assert!(
-        found[1]
-            .what
-            .starts_with("public.events_3 is not under guard")
-    );
-    let _gateway = start_gateway(&write_config(&bed, &text));
+    for (index, table) in ["tenant_5.orders", "public.events_3"].iter().enumerate() {
+        let beginning = format!("{table} is not under guard");
+        assert!(found[index].what.starts_with(&beginning), "{found:?}");
+    }
+    let _gateway = start_gateway(&settings.write(&bed.dir));
     assert_no_problem(&config).await;
     assert_eq!(
         code(&job, "insert into events_3 values (3, 7)").await,
@@ -162,19 +153,14 @@ async fn a_dump_of_guarded_tables_can_be_restored() {
     let rows = "insert into events values (1, 7); insert into tenant_1.orders values (1, 7)";
     run(&job, rows).await;
     let config = installed(&bed, &rules()).await;
-    let programs = lockd_testbed::postgres::programs().unwrap();
-    let (url, file) = (
-        bed.server.url("postgres", &bed.database),
-        bed.dir.path().join("dump.sql"),
-    );
-    let mut dump = Command::new(programs.join("pg_dump"));
+    let (url, file) = (bed.admin_url(), bed.dir.path().join("dump.sql"));
+    let mut dump = postgres_tool("pg_dump");
     dump.args(["--table=events*", "--table=tenant_1.orders", &url, "--file"]);
-    assert!(dump.arg(&file).status().unwrap().success());
+    succeed(dump.arg(&file));
     run(&job, "drop table events, tenant_1.orders").await;
-    let mut restore = Command::new(programs.join("psql"));
+    let mut restore = postgres_tool("psql");
     restore.args(["-X", "--set=ON_ERROR_STOP=1", &url, "--file"]);
-    let said = restore.arg(&file).output().unwrap();
-    assert!(said.status.success(), "{said:?}");
+    succeed(restore.arg(&file));
     assert_no_problem(&config).await;
     let both = "select from events, tenant_1.orders";
     assert_eq!(job.query(both, &[]).await.unwrap().len(), 1);

@@ -1,7 +1,5 @@
 //! Tenants that are made or restored from a dump, while the gateway serves others.
 
-use std::process::Command;
-
 use gateway::backend::postgres::check::{check, recheck};
 use gateway::config::PostgresConfig;
 
@@ -9,6 +7,7 @@ use super::{assert_no_problem, code, installed, rule, run};
 use crate::common::raw::{Raw, msg, query};
 use crate::common::{Bed, present};
 use crate::postgres::unbound::admit;
+use crate::scenarios::commands::{postgres_tool, succeed};
 
 const DUMP_SETTINGS: &str = "set check_function_bodies = false; set row_security = off";
 const CREATE: &str = "create schema tenant_1 create table orders (id int)";
@@ -18,7 +17,7 @@ const INSERT: &str = "insert into tenant_1.orders values (7)";
 async fn tenants(lock: &str) -> (Bed, PostgresConfig) {
     let bed = Bed::new().await;
     let grant = format!("grant create on database {} to app", bed.database);
-    run(&bed.admin().await, &grant).await;
+    bed.sql(&grant).await;
     let config = installed(&bed, &rule("tenant_*.orders", lock)).await;
     (bed, config)
 }
@@ -56,7 +55,7 @@ async fn a_tenant_from_a_dump_accepts_only_the_dumps_rows() {
 #[tokio::test]
 async fn the_settings_of_a_dump_open_no_existing_table() {
     let (bed, _) = tenants("things/%").await;
-    let mut owner = bed.raw(format!("127.0.0.1:{}", bed.server.port())).await;
+    let mut owner = bed.raw(bed.server.address()).await;
     for sql in [
         CREATE,
         DUMP_SETTINGS,
@@ -81,14 +80,11 @@ async fn a_tenant_is_restored_in_steps_and_is_guarded_after_each() {
         INSERT,
     )
     .await;
-    let url = bed.server.url("postgres", &bed.database);
+    let url = bed.admin_url();
     let file = bed.dir.path().join("tenant.dump");
-    let succeed = |program: &str, arguments: &[&str]| {
-        let program = lockd_testbed::postgres::programs().unwrap().join(program);
-        let mut command = Command::new(program);
-        let said = command.args(["--dbname", &url]).args(arguments).arg(&file);
-        let said = said.output().unwrap();
-        assert!(said.status.success(), "{arguments:?}: {said:?}");
+    let tool = |program: &str, arguments: &[&str]| {
+        let mut command = postgres_tool(program);
+        succeed(command.args(["--dbname", &url]).args(arguments).arg(&file));
     };
     let in_steps = [
         "--section=pre-data",
@@ -96,13 +92,13 @@ async fn a_tenant_is_restored_in_steps_and_is_guarded_after_each() {
         "--section=post-data",
     ];
     for (rows, steps) in [("--inserts", &in_steps[..]), ("--no-sync", &["--jobs=2"])] {
-        succeed(
+        tool(
             "pg_dump",
             &["--schema=tenant_1", "--format=custom", rows, "--file"],
         );
         run(&admin, "drop schema tenant_1 cascade").await;
         for step in steps {
-            succeed("pg_restore", &["--exit-on-error", step]);
+            tool("pg_restore", &["--exit-on-error", step]);
             assert_no_problem(&config).await;
             let insert = "insert into tenant_1.orders values (8)";
             assert_eq!(code(&app, insert).await, "FN002", "{step}");
@@ -112,7 +108,7 @@ async fn a_tenant_is_restored_in_steps_and_is_guarded_after_each() {
             1
         );
     }
-    succeed("pg_restore", &["--exit-on-error", "--clean"]);
+    tool("pg_restore", &["--exit-on-error", "--clean"]);
     assert_no_problem(&config).await;
     run(&admin, DUMP_SETTINGS).await;
     assert_eq!(code(&admin, "delete from tenant_1.orders").await, "FN002");
@@ -121,12 +117,8 @@ async fn a_tenant_is_restored_in_steps_and_is_guarded_after_each() {
 #[tokio::test]
 async fn without_event_triggers_a_restore_stops_no_gateway_and_loses_no_rows() {
     let (bed, config) = tenants("things/%").await;
-    run(
-        &bed.admin().await,
-        "drop event trigger fence_guard_new_tables",
-    )
-    .await;
-    let mut restorer = bed.raw(format!("127.0.0.1:{}", bed.server.port())).await;
+    bed.sql("drop event trigger fence_guard_new_tables").await;
+    let mut restorer = bed.raw(bed.server.address()).await;
     for sql in [DUMP_SETTINGS, CREATE, "begin"] {
         restorer.ask(sql).await;
     }

@@ -73,9 +73,9 @@ async fn fn002_tells_no_ticket_from_the_ticket_of_another_lock() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fence_keys_are_closed_even_if_all_others_are_free() {
     let bed = RedisBed::hosted(&[]).await;
-    let text = bed.config_text().replace("free:*", "*");
+    let settings = bed.settings().with_server("free = ['*']");
     bed.root().await.ask(&["FLUSHALL"]).await;
-    let gateway = bed.gateway_of(&text, |_| {}).await;
+    let gateway = bed.gateway_of(&settings, |_| {}).await;
     let mut holder = bed.holder(gateway.address, &[("orders/1", 7)]).await;
     check(&mut holder, "SET any 1; SET lockd:other 1", "+OK +OK").await;
     for key in [WATCH_KEY, "lockd:fence"] {

@@ -52,8 +52,7 @@ async fn a_holder_makes_room_on_a_full_server() {
 async fn a_full_server_admits_the_next_holder_and_refuses_a_stalled_pop() {
     let bed = RedisBed::in_data(&[]).await;
     let stall = Stall::start(bed.direct()).await;
-    let text = stall.in_front(&bed.config_text(), bed.direct());
-    let (slow, other) = (bed.gateway_of(&text, |_| {}).await, bed.gateway().await);
+    let (slow, other) = (bed.gateway_at(stall.address).await, bed.gateway().await);
     let mut old = bed.holder(slow.address, &[("orders/1", 7)]).await;
     check(&mut old, "RPUSH orders:q a b c", ":3").await;
     let mut root = bed.root().await;

@@ -41,8 +41,7 @@ async fn a_restart_from_an_older_dump_admits_no_stale_ticket() {
     bed.holder(before.address, &[("orders/1", 7)]).await;
     assert_eq!(bed.root().await.ask(&["SAVE"]).await, "+OK");
     bed.holder(gateway.address, &[("orders/1", 8)]).await;
-    bed.server.crash();
-    bed.server.run().unwrap();
+    bed.crash_and_run();
     let mut client = bed.app(gateway.address).await;
     assert_code(&client.show(&[("orders/1", 7)]).await, "FN001");
     assert_eq!(client.show(&[("orders/1", 8)]).await, "+OK");
@@ -77,8 +76,7 @@ async fn write_stalled_through_a_failback_is_aborted() {
     let bed = RedisBed::in_data(REPLICATING).await;
     let second = RedisBed::in_data(REPLICATING).await;
     let stall = Stall::start(bed.direct()).await;
-    let text = stall.in_front(&bed.config_text(), bed.direct());
-    let (slow, other) = (bed.gateway_of(&text, |_| {}).await, second.gateway().await);
+    let (slow, other) = (bed.gateway_at(stall.address).await, second.gateway().await);
     let mut old = bed.holder(slow.address, &[("orders/1", 7)]).await;
     check(&mut old, "SET orders:1 old", "+OK").await;
     stall.hold("late");
@@ -99,10 +97,7 @@ async fn tickets_are_revalidated_without_a_replication_id() {
     let mut bed = RedisBed::hosted(&[]).await;
     bed.cell = granted(&[("orders/1", 8)], 0);
     let proxy = Misspelling::in_replies(bed.direct(), "master_replid:").await;
-    let port = |port: u16| format!("port = {port}\n");
-    let (direct, text) = (port(bed.server.port()), bed.config_text());
-    let text = text.replace(&direct, &port(proxy.address.port()));
-    let gateway = bed.gateway_of(&text, |_| {}).await;
+    let gateway = bed.gateway_at(proxy.address).await;
     let mut client = bed.app(gateway.address).await;
     assert_code(&client.show(&[("orders/1", 7)]).await, "FN001");
     assert_eq!(client.show(&[("orders/1", 8)]).await, "+OK");

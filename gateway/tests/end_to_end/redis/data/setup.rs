@@ -3,8 +3,9 @@
 use gateway::backend::redis::install::install;
 
 use super::check;
-use crate::common::redis::{Client, ROOT, RedisBed, assert_code, with_invoices};
+use crate::common::redis::{Client, IN_DATA, ROOT, RedisBed, assert_code};
 use crate::common::{run_gateway, until};
+use crate::scenarios::commands::expect_gateway;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn setup_needs_no_admin_and_leaves_nothing_behind() {
@@ -12,8 +13,7 @@ async fn setup_needs_no_admin_and_leaves_nothing_behind() {
     let (file, mut root) = (bed.config_file(), bed.root().await);
     root.ask(&["FLUSHALL"]).await;
     for (command, words) in [("install", "installed"), ("check", "blocks COMMAND")] {
-        let (code, said) = run_gateway(&[command], &file);
-        assert!(code == Some(0) && said.contains(words), "{said}");
+        expect_gateway(&[command], &file, 0, words);
     }
     let gateway = bed.gateway().await;
     bed.holder(gateway.address, &[("orders/1", 7)]).await;
@@ -25,11 +25,12 @@ async fn setup_needs_no_admin_and_leaves_nothing_behind() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_server_needs_no_configured_login() {
     let mut bed = RedisBed::bare(&[]);
-    bed.is_in_data = true;
-    let is_login = |line: &&str| line.starts_with("user") || line.starts_with("password");
-    let text = bed.config_text();
-    let lines: Vec<_> = text.lines().filter(|line| !is_login(line)).collect();
-    let gateway = bed.gateway_of(&lines.join("\n"), |_| {}).await;
+    bed.rules = IN_DATA.into();
+    let settings = bed
+        .settings()
+        .without("redis.user")
+        .without("redis.password");
+    let gateway = bed.gateway_of(&settings, |_| {}).await;
     let mut client = Client::connect(gateway.address).await;
     assert_eq!(client.show(&[("orders/1", 7)]).await, "+OK");
     check(&mut client, "SET orders:1 a; SET stock:1 a", "+OK FN002").await;
@@ -39,7 +40,7 @@ async fn open_server_needs_no_configured_login() {
 async fn gateway_with_mismatched_rules_admits_no_ticket() {
     let bed = RedisBed::hosted(&[]).await;
     let gateway = bed.gateway().await;
-    let newer = with_invoices(&bed.config_text());
+    let newer = bed.settings_with_invoices();
     install(&bed.redis_of(&newer), None).await.unwrap();
     assert!(bed.problems().await[0].contains("other rules"));
     let mut client = bed.app(gateway.address).await;
@@ -57,7 +58,7 @@ async fn install_names_what_keeps_the_fence_from_working() {
     let mut bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     bed.holder(gateway.address, &[("orders/1", 7)]).await;
-    bed.is_in_data = true;
+    bed.rules = IN_DATA.into();
     let mut root = bed.root().await;
     let user = ["ACL", "SETUSER", "lockd-gateway", "~*", "+@all", ">gateway"];
     root.ask(&user).await;
@@ -68,7 +69,7 @@ async fn install_names_what_keeps_the_fence_from_working() {
     assert!(bed.problems().await[0].contains("'watch'"));
 
     let mut hosted = RedisBed::hosted(&[]).await;
-    hosted.is_in_data = false;
+    hosted.rules.clear();
     assert!(refusal(&hosted).await.contains("fence = \"data\""));
 }
 

@@ -6,10 +6,7 @@ use gateway::telemetry::findings::Severity;
 use super::command_of;
 use crate::common::redis::{Client, RedisBed};
 use crate::common::{run_gateway, start_gateway};
-
-fn gateway(bed: &RedisBed, arguments: &[&str]) -> (Option<i32>, String) {
-    run_gateway(arguments, &bed.dir.path().join("gateway.toml"))
-}
+use crate::scenarios::commands::expect_gateway;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fences_names_the_user_of_each_holder() {
@@ -17,20 +14,21 @@ async fn fences_names_the_user_of_each_holder() {
     // Begin an era in this process, because the gateway process has no lock service.
     let first = bed.gateway().await;
     bed.holder(first.address, &[("stock/1", 1)]).await;
-    let file = bed.config_file();
-    let text = format!("metrics = \"unix:metrics\"\n{}", bed.config_text());
-    std::fs::write(&file, text).unwrap();
+    let file = bed
+        .settings()
+        .with("metrics = 'unix:metrics'")
+        .write(&bed.dir);
     let running = start_gateway(&file);
     let _holder = bed.holder(running.address, &[("orders/1", 5)]).await;
-    let (_, text) = gateway(&bed, &["fences"]);
+    let (_, text) = run_gateway(&["fences"], &file);
     assert!(text.contains("5  app at 127.0.0.1:"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_say_what_is_missing_and_mend_it() {
     let bed = RedisBed::new().await;
-    bed.config_file();
-    let (code, text) = gateway(&bed, &["check"]);
+    let file = bed.config_file();
+    let (code, text) = run_gateway(&["check"], &file);
     assert!(
         code == Some(0) && text.contains("holds for 3 guard rules"),
         "{text}"
@@ -41,14 +39,14 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
     );
     let running = bed.gateway().await;
     bed.holder(running.address, &[("orders/1", 5)]).await;
-    let (code, text) = gateway(&bed, &["fences", "--json"]);
+    let (code, text) = run_gateway(&["fences", "--json"], &file);
     assert!(
         code == Some(0) && text.contains(r#""lock":"orders/1","#),
         "{text}"
     );
     assert!(text.contains(r#""token":"5""#), "{text}");
     assert_eq!(
-        gateway(&bed, &["fences", "--highest"]),
+        run_gateway(&["fences", "--highest"], &file),
         (Some(0), "5\n".into())
     );
 
@@ -104,44 +102,40 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
             continue;
         }
         assert!(!root.ask(spoil).await.starts_with('-'), "{spoil:?}");
-        let (code, text) = gateway(&bed, &["check"]);
+        let (code, text) = run_gateway(&["check"], &file);
         assert!(code == Some(1) && text.contains(named), "{spoil:?}: {text}");
         // `gateway serve` must refuse to start, unless the problem that `check` found is a harmless
         // one.
         if !named.contains("ECHO") && !named.contains("no user") {
-            let (code, text) = gateway(&bed, &["serve"]);
-            assert!(code == Some(1) && text.contains("gateway check"), "{text}");
+            expect_gateway(&["serve"], &file, 1, "gateway check");
         }
-        let (code, text) = gateway(&bed, &["install", "--admin", "redis://root:root@127.0.0.1"]);
-        assert!(code == Some(0) && text.contains("3 guard rules"), "{text}");
-        let (code, text) = gateway(&bed, &["check"]);
+        expect_gateway(
+            &["install", "--admin", "redis://root:root@127.0.0.1"],
+            &file,
+            0,
+            "3 guard rules",
+        );
+        let (code, text) = run_gateway(&["check"], &file);
         assert_eq!(code, Some(0), "{text}");
     }
     // The printed commands install the same fence.
-    let (_, printed) = gateway(&bed, &["install", "--print"]);
+    let (_, printed) = run_gateway(&["install", "--print"], &file);
     root.ask(&["ACL", "SETUSER", "app", "+flushall"]).await;
     root.send(printed.as_bytes()).await;
     for line in printed.lines() {
         assert!(!root.reply().await.starts_with('-'), "{line}");
     }
-    assert_eq!(gateway(&bed, &["check"]).0, Some(0));
+    assert_eq!(run_gateway(&["check"], &file).0, Some(0));
     root.ask(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"])
         .await;
-    let (code, text) = gateway(&bed, &["check"]);
-    assert!(
-        code == Some(0) && text.contains("may evict the fence's key"),
-        "{text}"
-    );
+    expect_gateway(&["check"], &file, 0, "may evict the fence's key");
     // Without an administrator, the gateway's own user may not give itself rights.
     root.ask(&["ACL", "SETUSER", "lockd-gateway", "-acl|setuser"])
         .await;
-    assert_eq!(gateway(&bed, &["install"]).0, Some(1));
-    let file = bed.dir.path().join("gateway.toml");
-    let text = bed
-        .config_text()
-        .replace(&format!("port = {}", bed.server.port()), "port = 1");
-    std::fs::write(&file, text).unwrap();
-    assert_eq!(gateway(&bed, &["serve"]).0, Some(3));
+    assert_eq!(run_gateway(&["install"], &file).0, Some(1));
+    let nobody = lockd_testbed::free_address().unwrap();
+    bed.settings_at(nobody).write(&bed.dir);
+    assert_eq!(run_gateway(&["serve"], &file).0, Some(3));
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

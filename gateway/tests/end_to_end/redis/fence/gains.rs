@@ -7,7 +7,8 @@ use gateway::backend::redis::uninstall::uninstall;
 
 use super::command_of;
 use super::installing::assert_refused;
-use crate::common::redis::{ROOT, RedisBed, with_invoices};
+use crate::common::GatewayConfig;
+use crate::common::redis::{ROOT, RedisBed};
 
 async fn server() -> RedisBed {
     let bed = RedisBed::bare(&[]);
@@ -21,13 +22,12 @@ async fn set_user(bed: &RedisBed, rules: &str) {
 }
 
 /// Returns the configuration, with these lines in the application's section.
-fn with(bed: &RedisBed, lines: &str) -> String {
-    let name = "name = \"app\"\n";
-    bed.config_text().replace(name, &format!("{name}{lines}\n"))
+fn with(bed: &RedisBed, lines: &str) -> GatewayConfig {
+    bed.settings_for_app(&format!("name = 'app'\npassword = 'app'\n{lines}"))
 }
 
-async fn gains(bed: &RedisBed, text: &str) -> Vec<String> {
-    let found = check(&bed.redis_of(text)).await.unwrap();
+async fn gains(bed: &RedisBed, settings: &GatewayConfig) -> Vec<String> {
+    let found = check(&bed.redis_of(settings)).await.unwrap();
     assert!(!found.iter().any(|it| it.opens), "{found:?}");
     let texts = found.into_iter().map(|it| it.what);
     texts.filter(|what| what.contains("gained")).collect()
@@ -52,7 +52,7 @@ async fn install_refuses_each_kind_of_gain() {
         ("off ~* &* +@all", "log in"),
     ] {
         set_user(&bed, &format!("app reset >app {rules}")).await;
-        assert_refused(&bed, &bed.config_text(), gain).await;
+        assert_refused(&bed, &bed.settings(), gain).await;
     }
 }
 
@@ -71,11 +71,15 @@ async fn a_user_that_gains_nothing_is_accepted() {
         ("(~* &* +@all)", ""),
     ] {
         set_user(&bed, &format!("app reset on >app {rules}")).await;
-        let text = with(&bed, lines);
-        let installed = install(&bed.redis_of(&text), ROOT).await;
+        let settings = with(&bed, lines);
+        let installed = install(&bed.redis_of(&settings), ROOT).await;
         installed.unwrap_or_else(|error| panic!("{rules}: {error}"));
-        assert_eq!(gains(&bed, &text).await, Vec::<String>::new(), "{rules}");
-        uninstall(&bed.redis_of(&text), ROOT).await.unwrap();
+        assert_eq!(
+            gains(&bed, &settings).await,
+            Vec::<String>::new(),
+            "{rules}"
+        );
+        uninstall(&bed.redis_of(&settings), ROOT).await.unwrap();
     }
 }
 
@@ -93,8 +97,8 @@ async fn the_remedies_in_the_refusal_let_install_pass() {
     }
     assert_eq!((lines.len(), grants.len()), (2, 1), "{error}");
     set_user(&bed, grants[0]).await;
-    let text = with(&bed, &lines.join("\n"));
-    install(&bed.redis_of(&text), ROOT).await.unwrap();
+    let settings = with(&bed, &lines.join("\n"));
+    bed.install(&settings).await;
     let mut app = bed.app(bed.direct()).await;
     assert_eq!(app.ask(&["PUBLISH", "stock:1", "x"]).await, ":0");
     for words in [&["PUBLISH", "logins", "x"][..], &["KEYS", "*"]] {
@@ -106,8 +110,8 @@ async fn the_remedies_in_the_refusal_let_install_pass() {
 async fn a_user_that_joins_an_installed_fence_gains_nothing_either() {
     let bed = RedisBed::new().await;
     set_user(&bed, "web on >web ~web:* &* +@all").await;
-    let text = bed.config_text().replace("\"app\"", "\"web\"");
-    assert_refused(&bed, &text, "the user \"web\" would gain").await;
+    let settings = bed.settings_for_app("name = 'web'\npassword = 'web'");
+    assert_refused(&bed, &settings, "the user \"web\" would gain").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,8 +122,8 @@ async fn a_printed_installation_can_get_further_rules() {
         root.send(format!("{line}\r\n").as_bytes()).await;
         assert!(!root.reply().await.starts_with('-'), "{line}");
     }
-    let text = with_invoices(&bed.config_text());
-    install(&bed.redis_of(&text), ROOT).await.unwrap();
+    let settings = bed.settings_with_invoices();
+    bed.install(&settings).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,7 +139,7 @@ async fn check_names_the_gains_of_an_earlier_installation() {
     for gain in ["\"app\"", "read all keys", "write orders:*", "channels *"] {
         assert!(said.contains(gain), "{said}");
     }
-    install(&bed.redis_of(&narrower), ROOT).await.unwrap();
+    bed.install(&narrower).await;
     set_user(&bed, "lockd:before:on:app ~*").await;
     assert_eq!(gains(&bed, &narrower).await, Vec::<String>::new());
 }

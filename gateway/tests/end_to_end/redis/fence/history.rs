@@ -93,8 +93,7 @@ async fn delayed_write_is_refused_after_an_unseen_failback() {
     one.holder(other.address, &[("stock/1", 1)]).await;
     drop(other);
     let network = Stall::start(one.direct()).await;
-    let file = one.dir.path().join("delayed.toml");
-    std::fs::write(&file, network.in_front(&one.config_text(), one.direct())).unwrap();
+    let file = one.settings_at(network.address).write(&one.dir);
     let paused = start_gateway(&file);
     let mut old = one.holder(paused.address, &[("orders/1", 5)]).await;
     network.hold("stale");
@@ -109,10 +108,9 @@ async fn delayed_write_is_refused_after_an_unseen_failback() {
     let follow = ["REPLICAOF", "127.0.0.1", &link.address.port().to_string()];
     assert_eq!(one.root().await.ask(&follow).await, "+OK");
     promote(&two).await;
-    let single = format!("host = \"127.0.0.1\"\nport = {}", two.server.port());
-    let both = format!("host = \"{},{}\"", two.direct(), one.direct());
-    let text = two.config_text().replace(&single, &both);
-    let gateway = two.gateway_of(&text, |_| {}).await;
+    let both = format!("host = '{},{}'", two.direct(), one.direct());
+    let settings = two.settings_for_servers(&both);
+    let gateway = two.gateway_of(&settings, |_| {}).await;
     let mut new = two.holder(gateway.address, &[("orders/1", 6)]).await;
     assert_eq!(new.ask(&["SET", "orders:1", "new"]).await, "+OK");
     link.release().await;
@@ -153,10 +151,7 @@ async fn a_promotion_begins_an_era_even_with_unchanged_marks() {
 async fn a_session_is_never_admitted_on_another_server() {
     let (one, two) = (RedisBed::new().await, RedisBed::new().await);
     let forwarder = Forwarder::to(one.direct()).await.unwrap();
-    let port = |port: u16| format!("port = {port}\n");
-    let moving = port(forwarder.address.port());
-    let text = one.config_text().replace(&port(one.server.port()), &moving);
-    let gateway = one.gateway_of(&text, |_| {}).await;
+    let gateway = one.gateway_at(forwarder.address).await;
     let mut before = one.holder(gateway.address, &[("orders/1", 5)]).await;
     forwarder.redirect(two.direct());
 

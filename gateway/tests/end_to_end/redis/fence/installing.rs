@@ -7,14 +7,14 @@ use gateway::backend::redis::check::check;
 use gateway::backend::redis::install::install;
 
 use super::command_of;
-use crate::common::redis::{Client, ROOT, RedisBed, assert_code, with_invoices};
-use crate::common::run_gateway;
+use crate::common::redis::{Client, ROOT, RedisBed, assert_code};
+use crate::common::{GatewayConfig, run_gateway};
 
 /// Asserts that `install` refuses with these words, and leaves the users as they were.
-pub(super) async fn assert_refused(bed: &RedisBed, text: &str, words: &str) {
+pub(super) async fn assert_refused(bed: &RedisBed, settings: &GatewayConfig, words: &str) {
     let mut root = bed.root().await;
     let before = root.ask(&["ACL", "LIST"]).await;
-    let error = install(&bed.redis_of(text), ROOT).await.unwrap_err();
+    let error = install(&bed.redis_of(settings), ROOT).await.unwrap_err();
     let error = error.to_string();
     assert!(
         error.contains(words) && error.contains("nothing was changed"),
@@ -25,7 +25,7 @@ pub(super) async fn assert_refused(bed: &RedisBed, text: &str, words: &str) {
 
 /// Asserts that both `install` and `check` name the reason why a server is not supported.
 async fn assert_unsupported(bed: &RedisBed, words: &str) {
-    assert_refused(bed, &bed.config_text(), words).await;
+    assert_refused(bed, &bed.settings(), words).await;
     let findings = check(&bed.redis()).await.unwrap();
     assert!(
         findings[0].what.contains(words) && findings[0].opens,
@@ -50,7 +50,7 @@ async fn a_replica_is_refused_and_not_locked_out() {
     replica.follow(&primary).await;
     assert_unsupported(&replica, "is a replica").await;
     let locked_out = "a replica logs in as \"default\"";
-    assert_refused(&primary, &primary.config_text(), locked_out).await;
+    assert_refused(&primary, &primary.settings(), locked_out).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,23 +80,20 @@ async fn the_fence_works_without_config() {
 async fn a_misspelt_command_changes_nothing() {
     let bed = RedisBed::bare(&[]);
     bed.make_root().await;
-    let misspelt = "name = \"app\"\ncommands = \"+@all -flushal\"";
-    let text = bed.config_text().replace("name = \"app\"", misspelt);
-    assert_refused(&bed, &text, "-flushal").await;
+    let settings =
+        bed.settings_for_app("name = 'app'\npassword = 'app'\ncommands = '+@all -flushal'");
+    assert_refused(&bed, &settings, "-flushal").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_gateways_password_stays_valid() {
     let bed = RedisBed::new().await;
-    let other = bed.config_text().replace("gateway's", "another");
-    let notes = install(&bed.redis_of(&other), ROOT).await.unwrap();
-    assert!(
-        notes
-            .iter()
-            .any(|note| note.what.contains("other passwords"))
-    );
-    for text in [bed.config_text(), other] {
-        let gateway = bed.gateway_of(&text, |_| {}).await;
+    let other = bed.settings().with_server("password = 'another'");
+    let notes = bed.install(&other).await;
+    let is_noted = notes.iter().any(|it| it.what.contains("other passwords"));
+    assert!(is_noted, "{notes:?}");
+    for settings in [bed.settings(), other] {
+        let gateway = bed.gateway_of(&settings, |_| {}).await;
         bed.holder(gateway.address, &[("orders/1", 5)]).await;
     }
 }
@@ -106,10 +103,7 @@ async fn concurrent_installs_abort_no_write() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     let mut holder = bed.holder(gateway.address, &[("orders/1", 5)]).await;
-    let configs = [
-        bed.redis(),
-        bed.redis_of(&with_invoices(&bed.config_text())),
-    ];
+    let configs = [bed.redis(), bed.redis_of(&bed.settings_with_invoices())];
     let is_done = AtomicBool::new(false);
     let installs = async {
         // Alternate between two sets of guard rules, switching in every second round.
@@ -147,15 +141,15 @@ async fn new_rules_restore_no_revoked_rights() {
         .await;
     assert_eq!(earlier.ask(&["AUTH", "fence:app:1:ff", "pw"]).await, "+OK");
 
-    let text = with_invoices(&bed.config_text());
-    install(&bed.redis_of(&text), ROOT).await.unwrap();
+    let settings = bed.settings_with_invoices();
+    bed.install(&settings).await;
     assert_eq!(earlier.ask(&["PING"]).await, "closed");
     assert_eq!(current.ask(&["SET", "orders:1", "x"]).await, "+OK");
     assert_code(&released.ask(&["SET", "orders:1", "x"]).await, "FN002");
     for key in ["orders:1", "stock:1"] {
         assert_code(&stale.ask(&["SET", key, "x"]).await, "FN001");
     }
-    let reloaded = bed.gateway_of(&text, |_| {}).await;
+    let reloaded = bed.gateway_of(&settings, |_| {}).await;
     bed.holder(reloaded.address, &[("orders/1", 7)]).await;
     assert_code(&current.ask(&["SET", "orders:1", "x"]).await, "FN001");
 }
@@ -183,9 +177,9 @@ async fn a_users_database_limit_is_kept() {
     assert_limit(&mut app).await;
     // Revoke the application's ticket through a gateway whose configuration does not list that
     // application.
-    let text = bed.config_text().replace("\"app\"", "\"web\"");
-    install(&bed.redis_of(&text), ROOT).await.unwrap();
-    let other = bed.gateway_of(&text, |_| {}).await;
+    let settings = bed.settings_for_app("name = 'web'\npassword = 'web'");
+    bed.install(&settings).await;
+    let other = bed.gateway_of(&settings, |_| {}).await;
     let mut web = Client::log_in(other.address, "web", "web").await;
     assert_eq!(web.show(&[("orders/1", 6)]).await, "+OK");
     assert_limit(&mut app).await;

@@ -21,8 +21,7 @@ fn urges_saving(notes: &[Finding]) -> bool {
 
 /// Restarts the server, and returns its reply to an anonymous client's write of a guarded key.
 async fn write_after_restart(bed: &mut RedisBed) -> String {
-    bed.server.crash();
-    bed.server.run().unwrap();
+    bed.crash_and_run();
     let mut anybody = Client::connect(bed.direct()).await;
     anybody.ask(&["SET", "orders:1", "x"]).await
 }

@@ -51,7 +51,7 @@ impl Run {
         Run {
             seed,
             random: StdRng::seed_from_u64(seed),
-            is_in_data: bed.is_in_data,
+            is_in_data: bed.is_in_data(),
             marks: [1; 2],
             carried: Vec::new(),
             last: vec![(0, 1)],
