@@ -43,11 +43,15 @@ async fn the_cell_confirms_tickets_after_marks_are_lost() {
     let mut app = holder(&third.tickets()).await.unwrap();
 
     // While the cell is down, every admission that needs its confirmation is refused.
-    bed.sql(forget).await;
     let current = second.tickets();
     drop(cell);
+    bed.sql(forget).await;
+    let write = "update orders set v = 'y'";
+    assert_eq!(app.refusal(write).await.code, "FN002");
     assert_eq!(code_of(holder(&current).await), "FN004");
-    assert_eq!(app.refusal("update orders set v = 'y'").await.code, "FN002");
+    // That admission took seconds, in which the gateway may have ended the lost connection.
+    app.refusal(write).await;
+    assert_eq!(bed.value("orders").await, "second");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
