@@ -106,8 +106,6 @@ pub trait OwnLock: Send + Sync {
     fn lost(&self) -> Boxed<'_, String>;
 }
 
-pub use self::OwnLock as Hold;
-
 /// A lock service with fixed responses, for tests.
 #[derive(Debug, Clone, Default)]
 pub struct StaticCell {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use gateway::lock_service::{Answer, Cell, Hold};
+use gateway::lock_service::{Answer, Cell, OwnLock};
 use lockd_protocol::types::{LockName, Token};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
@@ -29,13 +29,13 @@ impl Cell for ExpiresSilently {
         Box::pin(async { Ok(Token(HORIZON)) })
     }
 
-    fn hold<'a>(&'a self, _: &'a LockName) -> Answer<'a, Box<dyn Hold>> {
-        let hold: Box<dyn Hold> = Box::new(self.clone());
+    fn hold<'a>(&'a self, _: &'a LockName) -> Answer<'a, Box<dyn OwnLock>> {
+        let hold: Box<dyn OwnLock> = Box::new(self.clone());
         Box::pin(async { Ok(hold) })
     }
 }
 
-impl Hold for ExpiresSilently {
+impl OwnLock for ExpiresSilently {
     fn token(&self) -> Token {
         Token(HORIZON)
     }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use gateway::fence::refusal::Refusal;
 use gateway::fence::set::VerifiedTicket;
-use gateway::lock_service::{Answer, Cell, Hold, StaticCell};
+use gateway::lock_service::{Answer, Cell, OwnLock, StaticCell};
 use lockd_protocol::types::{LockName, Token};
 
 /// Confirms all claims, except that it never answers for `job-silent`. After one confirmation,
@@ -36,7 +36,7 @@ impl Cell for ScriptedCell {
         self.empty.draw()
     }
 
-    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>> {
+    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn OwnLock>> {
         self.empty.hold(lock)
     }
 }
