@@ -27,72 +27,72 @@ const LISTEN: &str = "127.0.8.5:0";
 
 #[tokio::test]
 async fn a_machine_with_a_frozen_or_stopped_gateway_leaves_the_tick_to_a_healthy_one() {
-    let site = Site::new(Fixture::new(Database::Postgres).await);
-    let healthy = start_gateway(&site.configure(LISTEN, "metrics = \"unix:metrics\""));
-    let mut broken = site.healthy_gateway(&site.configure(LISTEN, "")).await;
+    let jobs = Jobs::new(Fixture::new(Database::Postgres).await);
+    let healthy = start_gateway(&jobs.configure(LISTEN, "metrics = \"unix:metrics\""));
+    let mut broken = jobs.healthy_gateway(&jobs.configure(LISTEN, "")).await;
     broken.signal(Signal::STOP);
-    site.until_says(broken.address, "does not answer").await;
+    jobs.until_says(broken.address, "does not answer").await;
     broken.signal(Signal::KILL);
     broken.wait();
 
-    let mut doubtful = site.once("nightly", broken.address);
+    let mut doubtful = jobs.once("nightly", broken.address);
     let line = doubtful.read_line(PATIENCE).unwrap();
     // The pause keeps a slow machine from using up the command's wait.
     doubtful.pause().unwrap();
     let doubt = format!("nothing listens on {}, the gateway of URL", broken.address);
     assert!(line.contains(&doubt), "{line}");
-    let mut other = site.once("nightly", healthy.address);
+    let mut other = jobs.once("nightly", healthy.address);
     assert!(other.wait(PATIENCE).unwrap().success());
     doubtful.resume().unwrap();
     assert!(doubtful.wait(PATIENCE).unwrap().success());
-    let runs = fs::read_to_string(site.fixture.dir.path().join("nightly")).unwrap();
+    let runs = fs::read_to_string(jobs.fixture.dir.path().join("nightly")).unwrap();
     assert_eq!(
         runs.trim(),
-        site.url(healthy.address).split_once('@').unwrap().1
+        jobs.url(healthy.address).split_once('@').unwrap().1
     );
 
     // The test's own connection is the first that the healthy gateway has seen.
-    let _first = connect(&site.url(healthy.address)).await;
-    let page = get(site.fixture.dir.path(), "/metrics").await;
+    let _first = connect(&jobs.url(healthy.address)).await;
+    let page = get(jobs.fixture.dir.path(), "/metrics").await;
     assert_eq!(metric(&page, "lockd_gateway_accepted_total", ""), 1.0);
 }
 
 #[tokio::test]
 async fn a_job_waits_while_its_gateway_reports_the_outage_of_its_database() {
-    let mut site = Site::new(Fixture::alone(Database::Postgres).await);
-    let gateway = site.healthy_gateway(&site.configure(LISTEN, "")).await;
-    site.fixture.own_server().stop();
-    site.until_says(gateway.address, "its database is unavailable")
+    let mut jobs = Jobs::new(Fixture::alone(Database::Postgres).await);
+    let gateway = jobs.healthy_gateway(&jobs.configure(LISTEN, "")).await;
+    jobs.fixture.own_server().stop();
+    jobs.until_says(gateway.address, "its database is unavailable")
         .await;
-    let mut waiting = site.once("nightly", gateway.address);
+    let mut waiting = jobs.once("nightly", gateway.address);
     let line = waiting.read_line(PATIENCE).unwrap();
     assert!(line.contains("nightly waits for its database"), "{line}");
-    site.fixture.own_server().run().unwrap();
+    jobs.fixture.own_server().run().unwrap();
     assert_eq!(waiting.read_line(PATIENCE).unwrap(), RAN);
-    site.until_says(gateway.address, RAN).await;
+    jobs.until_says(gateway.address, RAN).await;
 }
 
 #[tokio::test]
 async fn a_gateway_without_metrics_reports_that_it_has_no_cell() {
-    let site = Site::new(Fixture::new(Database::Postgres).await);
+    let jobs = Jobs::new(Fixture::new(Database::Postgres).await);
     // This gateway's configuration names no nodes.
-    let gateway = site.fixture.gateway_process();
-    site.until_says(gateway.address, "it cannot reach the cell")
+    let gateway = jobs.fixture.gateway_process();
+    jobs.until_says(gateway.address, "it cannot reach the cell")
         .await;
 }
 
 #[tokio::test]
 async fn a_drained_gateway_does_not_answer_for_the_next_one_on_its_port() {
-    let site = Site::new(Fixture::new(Database::Postgres).await);
-    let config = site.configure(LISTEN, "metrics = \"unix:metrics\"");
-    let old = site.healthy_gateway(&config).await;
+    let jobs = Jobs::new(Fixture::new(Database::Postgres).await);
+    let config = jobs.configure(LISTEN, "metrics = \"unix:metrics\"");
+    let old = jobs.healthy_gateway(&config).await;
     let (code, said) = run_gateway(&["drain"], &config);
     assert_eq!(code, Some(0), "{said}");
-    site.until_says(old.address, "nothing listens").await;
-    let config = site.configure(&old.address.to_string(), "");
-    let new = site.healthy_gateway(&config).await;
+    jobs.until_says(old.address, "nothing listens").await;
+    let config = jobs.configure(&old.address.to_string(), "");
+    let new = jobs.healthy_gateway(&config).await;
     new.signal(Signal::STOP);
-    site.until_says(new.address, "does not answer").await;
+    jobs.until_says(new.address, "does not answer").await;
 }
 
 #[tokio::test]
@@ -106,22 +106,22 @@ async fn a_background_gateway_reports_under_the_address_of_its_forwarder() {
     until(async || matches!(ask(address).await, Some(Answer::Status(it)) if it.ready)).await;
 }
 
-/// A cell and a database.
-struct Site {
+/// Starts jobs of `lockd once`, with a cell and a database.
+struct Jobs {
     cell: DevCell,
     gateway_identity: PathBuf,
     fixture: Fixture,
-    jobs: Cell<u32>,
+    started: Cell<u32>,
 }
 
-impl Site {
-    fn new(fixture: Fixture) -> Site {
+impl Jobs {
+    fn new(fixture: Fixture) -> Jobs {
         let layout = init(&fixture.dir.path().join("cell"), &InitOptions::default()).unwrap();
-        Site {
+        Jobs {
             gateway_identity: layout.clients[1].clone(),
             cell: DevCell::run(layout).unwrap(),
             fixture,
-            jobs: Cell::default(),
+            started: Cell::default(),
         }
     }
 
@@ -168,7 +168,7 @@ impl Site {
     /// Starts new jobs until the first line of one has this text.
     async fn until_says(&self, gateway: SocketAddr, text: &str) {
         until(async || {
-            let name = format!("job-{}", self.jobs.replace(self.jobs.get() + 1));
+            let name = format!("job-{}", self.started.replace(self.started.get() + 1));
             let line = self.once(&name, gateway).read_line(PATIENCE).unwrap();
             println!("{line}");
             assert!(!line.contains("secret"));

@@ -7,7 +7,7 @@
 //! at a time (`scheduler`), in each order that `search` lists. `TESTING.md` has the limits.
 
 mod actors;
-mod database;
+mod dialect;
 mod mariadb;
 mod pauses;
 mod postgres;
@@ -17,7 +17,7 @@ mod search;
 use std::collections::BTreeSet;
 
 use self::actors::{Fault, Marks, Scene, Seen};
-use self::database::{Database, Link, Mistake};
+use self::dialect::{Dialect, Link, Mistake};
 use self::search::Search;
 use crate::common::in_time;
 
@@ -61,7 +61,7 @@ async fn stale_write_needs_a_planted_mistake_mariadb_only() {
     Box::pin(check::<mariadb::Mariadb>()).await;
 }
 
-async fn check<D: Database>() {
+async fn check<D: Dialect>() {
     let database = Box::pin(D::start()).await;
     let (routines, tables) = (database.routines().await, database.tables().await);
     let define = async |name: &str, source: &str| {
@@ -95,7 +95,7 @@ async fn check<D: Database>() {
 }
 
 /// Runs all schedules of a scene, and returns the situations that they have reached.
-async fn assert_safe(database: &impl Database, gateways: &[Link], scene: Scene) -> BTreeSet<Seen> {
+async fn assert_safe(database: &impl Dialect, gateways: &[Link], scene: Scene) -> BTreeSet<Seen> {
     let (mut search, mut seen) = (Search::new(), BTreeSet::new());
     let (mut count, mut steps, mut races) = (0, 0, 0);
     while let Some(mut schedule) = search.take() {
@@ -126,7 +126,7 @@ async fn assert_safe(database: &impl Database, gateways: &[Link], scene: Scene) 
 
 /// Whether a repeatable schedule leads to a stale write. Other faults do not count, because SQL
 /// that is merely broken causes them too.
-async fn finds(database: &impl Database, gateways: &[Link], mistake: &Mistake) -> bool {
+async fn finds(database: &impl Dialect, gateways: &[Link], mistake: &Mistake) -> bool {
     let (mut search, mut count) = (Search::new(), 0);
     while let Some(mut schedule) = search.take() {
         let run = actors::run(database, gateways, mistake.scene, &mut schedule);

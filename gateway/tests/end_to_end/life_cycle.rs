@@ -28,39 +28,39 @@ async fn replication_outlasts_a_fence_on_mariadb_or_mysql() {
 
 async fn live(servers: Servers) {
     let (cell, dir) = (LiveCell::start().await, tempfile::tempdir().unwrap());
-    let mut site = Site {
+    let mut shop = Shop {
         config: cell.behind(servers.settings()).write(&dir),
         servers,
         cell,
         runs: 0,
     };
 
-    site.administer("install").await;
-    let gateways = [(); 2].map(|()| start_gateway(&site.config));
+    shop.administer("install").await;
+    let gateways = [(); 2].map(|()| start_gateway(&shop.config));
     for gateway in &gateways {
-        site.run_job(gateway).await;
+        shop.run_job(gateway).await;
     }
-    site.assert_healthy("jobs").await;
-    site.supersede_frozen_holder(&gateways).await;
+    shop.assert_healthy("jobs").await;
+    shop.supersede_frozen_holder(&gateways).await;
     // Only the weaker setting shows whether the fence itself keeps from writing.
-    site.switch_over(&gateways, "read_only").await;
-    site.switch_over(&gateways, "/*M! read_only */ /*!80000 super_read_only */")
+    shop.switch_over(&gateways, "read_only").await;
+    shop.switch_over(&gateways, "/*M! read_only */ /*!80000 super_read_only */")
         .await;
     drop(gateways);
-    site.administer("uninstall").await;
+    shop.administer("uninstall").await;
 
-    site.servers.install_released().await;
-    let gateways = [(); 2].map(|()| start_gateway(&site.config));
-    site.run_job(&gateways[0]).await;
-    site.assert_healthy("the released fence").await;
-    site.administer("install").await;
-    site.switch_over(&gateways, "read_only").await;
-    site.supersede_frozen_holder(&gateways).await;
+    shop.servers.install_released().await;
+    let gateways = [(); 2].map(|()| start_gateway(&shop.config));
+    shop.run_job(&gateways[0]).await;
+    shop.assert_healthy("the released fence").await;
+    shop.administer("install").await;
+    shop.switch_over(&gateways, "read_only").await;
+    shop.supersede_frozen_holder(&gateways).await;
     drop(gateways);
-    site.administer("uninstall").await;
+    shop.administer("uninstall").await;
 }
 
-struct Site {
+struct Shop {
     servers: Servers,
     config: PathBuf,
     cell: LiveCell,
@@ -68,7 +68,7 @@ struct Site {
     runs: u32,
 }
 
-impl Site {
+impl Shop {
     async fn administer(&self, command: &str) {
         let url = self.servers.admin_url(0);
         let (code, said) = run_gateway(&[command, "--admin", &url], &self.config);

@@ -1,77 +1,77 @@
 //! `gateway setup` on several machines, with a hosted server's administrator. Each kind of server
 //! goes through one story, because every step needs the state that the earlier ones leave.
 
+mod fleet;
 #[cfg(target_os = "linux")]
 mod growth;
 #[cfg(target_os = "linux")]
 mod hosted;
-mod site;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use self::site::{ADMIN_PASSWORD, Machine, Site};
+use self::fleet::{ADMIN_PASSWORD, Fleet, Machine};
 use crate::common::{Database, GatewayConfig};
 
 #[test]
 fn machines_share_a_fence_in_postgres() {
-    let site = Site::new(Database::Postgres);
-    let first = site.machine(1);
-    wrong_flags_and_dry_runs_change_nothing(&site, &first);
+    let fleet = Fleet::new(Database::Postgres);
+    let first = fleet.machine(1);
+    wrong_flags_and_dry_runs_change_nothing(&fleet, &first);
     let said = first.setup(1, &[]);
-    site.sql(said.split_once("As its owner: ").expect(&said).1);
+    fleet.sql(said.split_once("As its owner: ").expect(&said).1);
     let said = first.setup(1, &[]);
     assert_eq!(
         last_line(&said),
         "hostssl shop +fence_gateways_shop 127.0.0.1/32 scram-sha-256"
     );
-    site.admit(last_line(&said));
+    fleet.admit(last_line(&said));
     first.administer("uninstall");
 
-    let machines = machines_join_at_once_and_under_a_running_job(&site, first);
-    other_fences_are_left_alone(&site, &machines[0]);
-    site.sql("drop schema fence, fence_api cascade");
-    one_machine_installs_and_uninstalls_for_all(&site, &machines);
+    let machines = machines_join_at_once_and_under_a_running_job(&fleet, first);
+    other_fences_are_left_alone(&fleet, &machines[0]);
+    fleet.sql("drop schema fence, fence_api cascade");
+    one_machine_installs_and_uninstalls_for_all(&fleet, &machines);
     #[cfg(target_os = "linux")]
-    growth::a_machine_is_maintained_and_grows(site);
+    growth::a_machine_is_maintained_and_grows(fleet);
 }
 
 #[test]
 fn machines_share_a_fence_in_mysql() {
-    let site = Site::new(Database::Mysql);
-    let first = site.machine(1);
-    wrong_flags_and_dry_runs_change_nothing(&site, &first);
+    let fleet = Fleet::new(Database::Mysql);
+    let first = fleet.machine(1);
+    wrong_flags_and_dry_runs_change_nothing(&fleet, &first);
     let said = first.setup(1, &[]);
     assert!(
         last_line(&said).starts_with("grant process, connection"),
         "{said}"
     );
-    site.sql(last_line(&said));
+    fleet.sql(last_line(&said));
     // This failure leaves half a fence.
-    site.sql(last_line(&first.setup(1, &[])));
+    fleet.sql(last_line(&first.setup(1, &[])));
 
-    let machines = machines_join_at_once_and_under_a_running_job(&site, first);
-    other_fences_are_left_alone(&site, &machines[0]);
+    let machines = machines_join_at_once_and_under_a_running_job(&fleet, first);
+    other_fences_are_left_alone(&fleet, &machines[0]);
     // An upgrade in MySQL replaces procedures in this way, which revokes their grants.
     for name in ["admit", "identify", "overtaken"] {
-        site.sql(&format!("drop procedure fence.{name}"));
+        fleet.sql(&format!("drop procedure fence.{name}"));
     }
-    one_machine_installs_and_uninstalls_for_all(&site, &machines);
+    one_machine_installs_and_uninstalls_for_all(&fleet, &machines);
     #[cfg(target_os = "linux")]
-    growth::a_machine_is_maintained_and_grows(site);
+    growth::a_machine_is_maintained_and_grows(fleet);
 }
 
-fn wrong_flags_and_dry_runs_change_nothing(site: &Site, machine: &Machine) {
-    let before = (site.roles(), machine.files());
+fn wrong_flags_and_dry_runs_change_nothing(fleet: &Fleet, machine: &Machine) {
+    let before = (fleet.roles(), machine.files());
     let said = machine.setup(0, &["--dry-run"]);
     assert_says(&said, "would write");
-    assert_eq!(said.contains("Doctrine"), site.kind == Database::Postgres);
+    assert_eq!(said.contains("Doctrine"), fleet.kind == Database::Postgres);
     // Only the exact name `localhost` counts as local, so this server is taken for a remote one.
-    let remote = site.admin_url().replace("127.0.0.1", "LOCALHOST");
+    let remote = fleet.admin_url().replace("127.0.0.1", "LOCALHOST");
     assert_says(&machine.setup_at(3, &remote, &[]), "--ca FILE");
     let several = remote.replace('@', "@127.0.0.1:1,");
     assert_says(&machine.setup_at(3, &several, &[]), "--ca FILE");
-    let weaker = site.kind.choose(
+    let weaker = fleet.kind.choose(
         ["sslmode=require", "sslmode=prefer"],
         ["verify_ca=false", "require_ssl=false"],
     );
@@ -89,29 +89,29 @@ fn wrong_flags_and_dry_runs_change_nothing(site: &Site, machine: &Machine) {
     }
     for (address, remedy) in [
         ("0.0.0.0:0", "certificate"),
-        (&site.server.address(), "--listen"),
+        (&fleet.server.address(), "--listen"),
     ] {
         let arguments = ["setup", "--admin", &remote, "--listen", address];
         assert_says(&machine.run(2, &arguments), remedy);
     }
-    if site.kind == Database::Postgres {
-        let url = site.admin_url();
+    if fleet.kind == Database::Postgres {
+        let url = fleet.admin_url();
         let unprepared = ["setup", "--admin", &url, "--listen=0", "--metrics=0"];
         for flags in [&["--dry-run"][..], &[]] {
             let said = machine.run(1, &[&unprepared, flags].concat());
             assert_says(&said, "for these roles: boss. Nothing was changed");
         }
     }
-    let bare = site.machine(9);
+    let bare = fleet.machine(9);
     fs::remove_file(bare.file("gateway")).unwrap();
     assert_says(&bare.setup(2, &[]), "`lockd setup`");
-    assert_eq!((site.roles(), machine.files()), before);
+    assert_eq!((fleet.roles(), machine.files()), before);
 }
 
 /// `first` has the files of an attempt that failed before its role existed.
-fn machines_join_at_once_and_under_a_running_job(site: &Site, first: Machine) -> Vec<Machine> {
+fn machines_join_at_once_and_under_a_running_job(fleet: &Fleet, first: Machine) -> Vec<Machine> {
     let interrupted = first.files();
-    let machines = vec![first, site.machine(2), site.machine(3)];
+    let machines = vec![first, fleet.machine(2), fleet.machine(3)];
     // The second machine was interrupted after its first file.
     fs::write(machines[1].file("gateway-password"), "Gw-1earlier\n").unwrap();
     std::thread::scope(|scope| {
@@ -130,16 +130,16 @@ fn machines_join_at_once_and_under_a_running_job(site: &Site, first: Machine) ->
     );
 
     let gateway = first.serve();
-    let (guard, mut job) = site.start_job(&gateway);
-    assert!(site.write(&mut job));
+    let (guard, mut job) = fleet.start_job(&gateway);
+    assert!(fleet.write(&mut job));
     // A rebuilt machine takes nothing away from its predecessor, even with the same node number.
-    let rebuilt = site.machine(1);
+    let rebuilt = fleet.machine(1);
     let calls = rebuilt.add_systemd();
     // A further machine is not asked about backups.
-    let url = site.admin_url();
+    let url = fleet.admin_url();
     let flags = ["--ca=ca.pem", "--listen=0", "--metrics=0"];
     let said = rebuilt.run(0, &[&["setup", "--admin", &url][..], &flags].concat());
-    assert_says(&said, &site.job_url());
+    assert_says(&said, &fleet.job_url());
     assert_eq!(
         fs::read_to_string(calls).unwrap(),
         "enable --now lockd-gateway\n"
@@ -152,47 +152,47 @@ fn machines_join_at_once_and_under_a_running_job(site: &Site, first: Machine) ->
     fs::remove_file(third.file("gateway-password")).unwrap();
     assert_says(&third.setup(0, &[]), "NOT applied");
     assert_eq!(third.config(), edited);
-    assert!(site.write(&mut job));
+    assert!(fleet.write(&mut job));
 
-    site.release(guard);
+    fleet.release(guard);
     let other = rebuilt.serve();
-    let (guard, mut successor) = site.start_job(&other);
-    assert!(site.write(&mut successor) && !site.write(&mut job));
-    assert_eq!(site.sql("select concat(count(*)) from orders"), ["3"]);
-    site.release(guard);
+    let (guard, mut successor) = fleet.start_job(&other);
+    assert!(fleet.write(&mut successor) && !fleet.write(&mut job));
+    assert_eq!(fleet.sql("select concat(count(*)) from orders"), ["3"]);
+    fleet.release(guard);
     machines
 }
 
-fn other_fences_are_left_alone(site: &Site, first: &Machine) {
-    let (newcomer, plain) = (site.machine(5), first.config());
+fn other_fences_are_left_alone(fleet: &Fleet, first: &Machine) {
+    let (newcomer, plain) = (fleet.machine(5), first.config());
     let assert_refused = |reason| {
-        let before = (site.roles(), newcomer.files());
+        let before = (fleet.roles(), newcomer.files());
         assert_says(&newcomer.setup(1, &[]), reason);
-        assert_eq!((site.roles(), newcomer.files()), before);
+        assert_eq!((fleet.roles(), newcomer.files()), before);
     };
-    site.sql(site.kind.choose(
+    fleet.sql(fleet.kind.choose(
         "select fence.rows_list_cell(repeat('a', 32), true)",
         "call fence.record_cell(repeat('a', 32))",
     ));
     for said in [newcomer.setup(0, &["--dry-run"]), first.setup(0, &[])] {
         assert_says(&said, "another cell has used this fence: aaaa");
     }
-    site.sql("insert into fence.hw values ('foreign', 1e18, 0, 0)");
+    fleet.sql("insert into fence.hw values ('foreign', 1e18, 0, 0)");
     assert_refused("another cell");
-    site.sql("delete from fence.hw where token = 1e18");
-    let comment = site.kind.choose(
+    fleet.sql("delete from fence.hw where token = 1e18");
+    let comment = fleet.kind.choose(
         "comment on schema fence is",
         "alter table fence.floor comment",
     );
     for (version, reason) in [(99, "later release"), (3, "earlier release")] {
-        site.sql(&format!("{comment} 'lockd fence, version {version}'"));
+        fleet.sql(&format!("{comment} 'lockd fence, version {version}'"));
         assert_refused(reason);
     }
-    let table = site.kind.choose("public.orders", "orders");
+    let table = fleet.kind.choose("public.orders", "orders");
     let settings = GatewayConfig::parse(&plain);
     let guarded = settings.clone().with_guard(table, "nightly");
     let mut changes = vec![(guarded, "guard rules")];
-    if site.kind == Database::Postgres {
+    if fleet.kind == Database::Postgres {
         changes.insert(0, (settings.with("policy = 'observe'"), "only observes"));
     }
     for (config, reason) in changes {
@@ -203,26 +203,26 @@ fn other_fences_are_left_alone(site: &Site, first: &Machine) {
     }
     fs::write(first.file("gateway.toml"), plain).unwrap();
     // The guard goes with its table.
-    site.sql("drop table orders");
-    site.sql("create table orders (id int)");
-    site.sql("grant insert on orders to job");
+    fleet.sql("drop table orders");
+    fleet.sql("create table orders (id int)");
+    fleet.sql("grant insert on orders to job");
 }
 
-fn one_machine_installs_and_uninstalls_for_all(site: &Site, machines: &[Machine]) {
+fn one_machine_installs_and_uninstalls_for_all(fleet: &Fleet, machines: &[Machine]) {
     machines[0].administer("install");
     let gateway = machines[2].serve();
-    let (guard, mut job) = site.start_job(&gateway);
-    assert!(site.write(&mut job));
-    site.release(guard);
+    let (guard, mut job) = fleet.start_job(&gateway);
+    assert!(fleet.write(&mut job));
+    fleet.release(guard);
     drop(gateway);
-    site.sql("create user fence_gateway_mine");
-    site.sql(site.kind.choose(
+    fleet.sql("create user fence_gateway_mine");
+    fleet.sql(fleet.kind.choose(
         "grant fence_gateways_shop to fence_gateway_mine",
         "grant execute on procedure fence.admit to fence_gateway_mine",
     ));
     let said = machines[1].administer("uninstall");
     assert_says(&said, "repeat `gateway setup` on each machine");
-    assert_eq!(site.roles(), ["fence_gateway_mine"]);
+    assert_eq!(fleet.roles(), ["fence_gateway_mine"]);
 }
 
 #[track_caller]

@@ -26,70 +26,73 @@ fn only_a_working_fence_passes_in_postgresql() {
         access: vec!["host all app all scram-sha-256".into()],
         ..postgres::Options::default()
     });
-    let bed = Bed::new(Database::Postgres, server.unwrap());
-    bed.sql("create database shop");
-    bed.sql("create role app login password 's3cret'");
-    let gateway = bed.check_common_set_ups();
-    let (url, port) = (bed.url(gateway.address), gateway.address.port());
+    let verifier = Verifier::new(Database::Postgres, server.unwrap());
+    verifier.sql("create database shop");
+    verifier.sql("create role app login password 's3cret'");
+    let gateway = verifier.check_common_set_ups();
+    let (url, port) = (verifier.url(gateway.address), gateway.address.port());
 
     let jdbc = format!("jdbc:postgresql://localhost:{port}/shop?user=app&password=s3cret&a=b");
-    bed.expect(&jdbc, 0, PASSED);
-    bed.expect(&format!("{url}?sslmode=require"), 2, "sslmode=disable");
+    verifier.expect(&jdbc, 0, PASSED);
+    verifier.expect(&format!("{url}?sslmode=require"), 2, "sslmode=disable");
     let keywords = format!("host=127.0.0.1 port={port} dbname=shop user=app");
-    bed.shell("umask 077; echo '*:*:*:app:s3cret' >.pgpass");
-    bed.expect(&keywords, 2, "with `*` for the user");
-    bed.shell("echo '*:*:*:*:s3cret' >.pgpass");
-    bed.expect(&keywords, 0, PASSED);
-    bed.expect(&url.replace("/shop", "/postgres"), 1, "the check failed");
-    bed.expect("Host=db;Username=app;Password=s3cret", 2, "postgres://USER");
-    bed.expect(&url.replace("app", "lk~1~a~app"), 2, "without `lockd lock`");
+    verifier.shell("umask 077; echo '*:*:*:app:s3cret' >.pgpass");
+    verifier.expect(&keywords, 2, "with `*` for the user");
+    verifier.shell("echo '*:*:*:*:s3cret' >.pgpass");
+    verifier.expect(&keywords, 0, PASSED);
+    verifier.expect(&url.replace("/shop", "/postgres"), 1, "the check failed");
+    verifier.expect("Host=db;Username=app;Password=s3cret", 2, "postgres://USER");
+    verifier.expect(&url.replace("app", "lk~1~a~app"), 2, "without `lockd lock`");
 
-    bed.shell("lockd client add own team --lock nightly --lock 'team/%' --read 'team/%'");
+    verifier.shell("lockd client add own team --lock nightly --lock 'team/%' --read 'team/%'");
     let team = "--config own/team/client.toml";
-    let said = bed.expect_with(team, &url, 0, PASSED);
+    let said = verifier.expect_with(team, &url, 0, PASSED);
     assert!(said.contains("the lock team/verify-"), "{said}");
-    bed.shell("lockd client add own single --lock nightly");
+    verifier.shell("lockd client add own single --lock nightly");
     let single = "--config own/single/client.toml";
-    bed.expect_with(single, &url, 2, "`--lock nightly`");
-    bed.expect_with(&format!("{single} --lock nightly"), &url, 0, PASSED);
+    verifier.expect_with(single, &url, 2, "`--lock nightly`");
+    verifier.expect_with(&format!("{single} --lock nightly"), &url, 0, PASSED);
 
-    let pooled = start_gateway(&bed.config("mode = 'transaction'"));
-    bed.expect(&bed.url(pooled.address), 0, "refused (FN001)");
+    let pooled = start_gateway(&verifier.config("mode = 'transaction'"));
+    verifier.expect(&verifier.url(pooled.address), 0, "refused (FN001)");
 
     // Each of these gateways fences, but neither one stops the other's holder.
     let elsewhere = postgres::start(&postgres::Options::default()).unwrap();
-    let bed = Bed {
+    let verifier = Verifier {
         server: elsewhere,
-        ..bed
+        ..verifier
     };
-    bed.sql("create database shop");
-    bed.sql("create role app login");
-    bed.install(&bed.config(""));
-    let second = start_gateway(&bed.config(""));
-    let both = bed.url(format!("{},{}", gateway.address, second.address));
-    bed.expect(&both, 1, "must lead to the same database");
-    assert_ne!(bed.server_behind(&gateway), bed.server_behind(&second));
+    verifier.sql("create database shop");
+    verifier.sql("create role app login");
+    verifier.install(&verifier.config(""));
+    let second = start_gateway(&verifier.config(""));
+    let both = verifier.url(format!("{},{}", gateway.address, second.address));
+    verifier.expect(&both, 1, "must lead to the same database");
+    assert_ne!(
+        verifier.server_behind(&gateway),
+        verifier.server_behind(&second)
+    );
 
-    let observing = bed.write(&bed.settings().with("policy = 'observe'"));
-    bed.install(&observing);
+    let observing = verifier.write(&verifier.settings().with("policy = 'observe'"));
+    verifier.install(&observing);
     let observer = start_gateway(&observing);
-    bed.expect(&bed.url(observer.address), 0, "ended");
+    verifier.expect(&verifier.url(observer.address), 0, "ended");
 }
 
 #[test]
 fn only_a_working_fence_passes_in_mariadb_and_in_mysql() {
-    let bed = Bed::new(Database::Mysql, mariadb::start(&[], &[]).unwrap());
-    bed.sql(
+    let verifier = Verifier::new(Database::Mysql, mariadb::start(&[], &[]).unwrap());
+    verifier.sql(
         "create database shop; create user app@localhost identified by 's3cret';
          grant select on shop.* to app@localhost",
     );
-    let gateway = bed.check_common_set_ups();
-    let url = bed.url(gateway.address);
+    let gateway = verifier.check_common_set_ups();
+    let url = verifier.url(gateway.address);
     let dsn = format!("app:s3cret@tcp({})/shop?tls=skip-verify", gateway.address);
-    bed.expect(&dsn, 0, PASSED);
+    verifier.expect(&dsn, 0, PASSED);
 
     if is_mysql() {
-        let encrypting = start_gateway(&bed.config("tls = 'require'"));
+        let encrypting = start_gateway(&verifier.config("tls = 'require'"));
         let without_tls = "?ssl-mode=DISABLED";
         for (at, query, code, advice) in [
             (&encrypting, without_tls, 2, "Write ssl-mode=REQUIRED"),
@@ -98,34 +101,40 @@ fn only_a_working_fence_passes_in_mariadb_and_in_mysql() {
             (&gateway, without_tls, 0, "allowPublicKeyRetrieval"),
         ] {
             // This empties the authentication cache.
-            bed.sql("flush privileges");
-            bed.expect(&(bed.url(at.address) + query), code, advice);
+            verifier.sql("flush privileges");
+            verifier.expect(&(verifier.url(at.address) + query), code, advice);
         }
-        let cached = bed.url(encrypting.address) + without_tls;
-        bed.expect(&cached, 0, "Write ssl-mode=REQUIRED");
+        let cached = verifier.url(encrypting.address) + without_tls;
+        verifier.expect(&cached, 0, "Write ssl-mode=REQUIRED");
 
         // Before `install`, the server sometimes answers the gateway as it does for this account.
-        bed.sql("create user odd identified with sha256_password by 'pw'");
-        let early = start_gateway(&bed.config("user = 'odd'"));
-        bed.expect(&bed.url(early.address), 1, "if the fence is missing");
+        verifier.sql("create user odd identified with sha256_password by 'pw'");
+        let early = start_gateway(&verifier.config("user = 'odd'"));
+        verifier.expect(&verifier.url(early.address), 1, "if the fence is missing");
     }
 
-    bed.sql("alter user app@localhost with max_user_connections 2");
-    bed.expect(&url, 0, PASSED);
-    bed.sql("create user ''@localhost identified by 's3cret'; grant select on *.* to ''@localhost");
-    bed.expect(&bed.url(bed.server.address()), 1, "the server's own port");
+    verifier.sql("alter user app@localhost with max_user_connections 2");
+    verifier.expect(&url, 0, PASSED);
+    verifier.sql(
+        "create user ''@localhost identified by 's3cret'; grant select on *.* to ''@localhost",
+    );
+    verifier.expect(
+        &verifier.url(verifier.server.address()),
+        1,
+        "the server's own port",
+    );
 }
 
 /// A server, and the cells `own` and `other`.
-struct Bed {
+struct Verifier {
     kind: Database,
     server: Server,
     _cells: [Process; 2],
     directory: TempDir,
 }
 
-impl Bed {
-    fn new(kind: Database, server: Server) -> Bed {
+impl Verifier {
+    fn new(kind: Database, server: Server) -> Verifier {
         let directory = TempDir::new().unwrap();
         let cells = ["own", "other"].map(|name| {
             let (home, lockd) = (directory.path().join(name), programs().join("lockd"));
@@ -135,7 +144,7 @@ impl Bed {
             cell.read_line(PATIENCE).unwrap();
             cell
         });
-        Bed {
+        Verifier {
             kind,
             server,
             _cells: cells,

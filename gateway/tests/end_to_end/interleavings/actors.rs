@@ -12,7 +12,7 @@ use gateway::fence::refusal::Refusal;
 use gateway::fence::set::VerifiedTicket;
 use lockd_protocol::types::{LockName, Token};
 
-use super::database::{Database, Link, Login};
+use super::dialect::{Dialect, Link, Login};
 use super::scheduler::{self, Actor, Turn};
 use super::search::Schedule;
 
@@ -110,7 +110,7 @@ impl Seen {
 
 /// Runs the handover in one schedule.
 pub(super) async fn run(
-    database: &impl Database,
+    database: &impl Dialect,
     gateways: &[Link],
     scene: Scene,
     schedule: &mut Schedule,
@@ -157,7 +157,7 @@ struct Handover<'a, D> {
     seen: RefCell<BTreeSet<Seen>>,
 }
 
-impl<D: Database> Handover<'_, D> {
+impl<D: Dialect> Handover<'_, D> {
     /// Starts just after the cell has confirmed the login. Returns whether another of the login's
     /// statements can still reach the server.
     async fn old_holder(&self, turn: Turn, login: &Login) -> Result<bool, Fault> {

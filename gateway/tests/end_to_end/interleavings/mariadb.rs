@@ -8,7 +8,7 @@ use mysql_async::{Conn, Row, Value};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::actors::{EARLIER, Fault, LOCK, Marks};
-use super::database::{Database, Link, Login, Mistake, Report, Rows};
+use super::dialect::{Dialect, Link, Login, Mistake, Report, Rows};
 use super::scheduler::Turn;
 use super::{BATCHED, DOUBTED, SINGLE, UNBOUND};
 use crate::common::mysql::{self, MysqlBed, lock_waiters_in, require_mariadb};
@@ -88,7 +88,7 @@ pub(super) struct Mariadb {
     boot: i64,
 }
 
-impl Database for Mariadb {
+impl Dialect for Mariadb {
     const PAUSE: &str = "call explore.pause";
     const RELEASES_EARLY: bool = false;
     const REPEATS_BATCH: bool = true;

@@ -9,7 +9,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio_postgres::{AsyncMessage, NoTls, SimpleQueryMessage};
 
 use super::actors::{EARLIER, Fault, LOCK, Marks};
-use super::database::{Database, Link, Login, Mistake, Report, Rows};
+use super::dialect::{Dialect, Link, Login, Mistake, Report, Rows};
 use super::scheduler::Turn;
 use super::{BATCHED, DOUBTED, SINGLE, UNBOUND};
 use crate::common::{Bed, start_server_with};
@@ -96,7 +96,7 @@ pub(super) struct Postgres {
     resets: Cell<u32>,
 }
 
-impl Database for Postgres {
+impl Dialect for Postgres {
     // Unlike `perform`, `assert` leaves the variable `found` alone.
     const PAUSE: &str = "assert explore.pause";
     const RELEASES_EARLY: bool = true;

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::actors::Fault;
-use super::database::{Database, Link, Report, Rows};
+use super::dialect::{Dialect, Link, Report, Rows};
 use super::search::{Move, Schedule};
 
 /// How often the server is asked about a silent connection. This affects only the speed.
@@ -48,7 +48,7 @@ enum State {
 
 /// Runs the actors to their ends. Returns whether one has waited for a lock.
 pub(super) async fn run(
-    database: &impl Database,
+    database: &impl Dialect,
     mut actors: [Actor<'_>; 3],
     schedule: &mut Schedule,
 ) -> bool {
@@ -146,7 +146,7 @@ impl<'a> Actor<'a> {
         self.current.as_ref().is_some_and(|it| it.state == *state)
     }
 
-    async fn advance<D: Database>(&mut self, database: &D) {
+    async fn advance<D: Dialect>(&mut self, database: &D) {
         match &self.current.as_ref().unwrap().state {
             State::Ready | State::Yielding => return self.answer(Ok(Vec::new())).await,
             State::Calling(call) => self.gateway.send(&D::statement(call)),
@@ -157,7 +157,7 @@ impl<'a> Actor<'a> {
     }
 
     /// Waits until the actor's call has paused, has finished or is blocked.
-    async fn settle(&mut self, database: &impl Database) {
+    async fn settle(&mut self, database: &impl Dialect) {
         let request = self.current.as_mut().unwrap();
         request.state = loop {
             match timeout(POLL_INTERVAL, self.gateway.report()).await {

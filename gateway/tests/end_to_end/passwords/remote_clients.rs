@@ -16,16 +16,16 @@ use crate::common::{Bed, GatewayConfig, LiveCell, Running, Watched, refused, try
 use crate::monitoring::to_mysql_socket;
 
 /// A gateway, with one address for remote clients and one for local ones.
-pub(super) struct Site {
+pub(super) struct Balancers {
     pub(super) remote: Running,
     pub(super) local: Running,
     _gateway: Watched,
 }
 
-impl Site {
-    pub(super) async fn new(settings: GatewayConfig) -> Site {
+impl Balancers {
+    pub(super) async fn new(settings: GatewayConfig) -> Balancers {
         let gateway = Watched::start(settings.with("proxy_protocol_from = ['127.0.0.1']")).await;
-        Site {
+        Balancers {
             remote: balancer("192.0.2.7", gateway.address).await,
             local: balancer("127.0.0.1", gateway.address).await,
             _gateway: gateway,
@@ -59,18 +59,18 @@ async fn postgresql_trust_admits_only_local_clients() {
     let (bed, cell) = (Bed::new().await, LiveCell::start().await);
     let (_guard, holder) = cell.acquire_as("job", "app").await;
     let settings = bed.settings().with_server("fenced_users = ['app']");
-    let site = Site::new(cell.behind(settings)).await;
+    let balancers = Balancers::new(cell.behind(settings)).await;
     let log_in = async |user: &str, at: &Running| try_connect(&bed.url(user, at.address)).await;
     let marks = "select count(*) from fence.hw where lock = 'job'";
 
     for user in ["postgres", &holder] {
-        assert_unproven(refused(log_in(user, &site.remote).await));
+        assert_unproven(refused(log_in(user, &balancers.remote).await));
     }
     assert_eq!(bed.sql(marks).await, ["0"]);
     for user in ["scram_user:pencil", "md5_user:pencil"] {
-        log_in(user, &site.remote).await.unwrap();
+        log_in(user, &balancers.remote).await.unwrap();
     }
-    log_in(&holder, &site.local).await.unwrap();
+    log_in(&holder, &balancers.local).await.unwrap();
     assert_eq!(bed.sql(marks).await, ["1"]);
 }
 
@@ -80,10 +80,10 @@ async fn a_poolers_trust_admits_only_local_clients() {
     let pooler = PrivatePooler::start(bed.server.port(), 2);
     let port = pooler.config().port;
     let lines = format!("mode = 'transaction'\npooler = {{ host = '127.0.0.1', port = {port} }}");
-    let site = Site::new(bed.settings().with_server(&lines)).await;
+    let balancers = Balancers::new(bed.settings().with_server(&lines)).await;
     let log_in = async |at: &Running| try_connect(&bed.url("app", at.address)).await;
-    assert_unproven(refused(log_in(&site.remote).await));
-    log_in(&site.local).await.unwrap();
+    assert_unproven(refused(log_in(&balancers.remote).await));
+    log_in(&balancers.local).await.unwrap();
 }
 
 /// Logs in as `user`, both at once and by a change of user, and returns the outcomes.
@@ -102,27 +102,27 @@ async fn log_in(bed: &MysqlBed, gateway: &Running, user: &str, password: &str) -
 type Outcome = Result<(), mysql_async::Error>;
 
 /// Checks that `user` is served only locally, and that an account with a password is also remotely.
-async fn assert_only_local(bed: &MysqlBed, site: &Site, user: &str, password: &str) {
-    for outcome in log_in(bed, &site.remote, user, password).await {
+async fn assert_only_local(bed: &MysqlBed, balancers: &Balancers, user: &str, password: &str) {
+    for outcome in log_in(bed, &balancers.remote, user, password).await {
         assert_unproven(mysql::refused(outcome));
     }
-    let local = log_in(bed, &site.local, user, password).await;
-    let proven = log_in(bed, &site.remote, "native", "pencil").await;
+    let local = log_in(bed, &balancers.local, user, password).await;
+    let proven = log_in(bed, &balancers.remote, "native", "pencil").await;
     local.into_iter().chain(proven).for_each(Result::unwrap);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mariadb_account_without_a_password_admits_only_local_clients() {
     let bed = MysqlBed::new().await;
-    let site = Site::new(bed.settings()).await;
-    let holder = bed.try_holder(site.remote.address, &[("orders/1", 5)]);
+    let balancers = Balancers::new(bed.settings()).await;
+    let holder = bed.try_holder(balancers.remote.address, &[("orders/1", 5)]);
     assert_unproven(mysql::refused(holder.await));
     let marks = format!(
         "select count(*) from fence.hw where lck = '{}'",
         bed.lock("orders/1")
     );
     assert_eq!(mysql::number(&mut bed.admin().await, &marks).await, 0);
-    assert_only_local(&bed, &site, "app", "").await;
+    assert_only_local(&bed, &balancers, "app", "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -151,6 +151,7 @@ async fn mariadbs_socket_authentication_admits_only_local_clients() {
     mysql::run_all(&mut bed.admin().await, &account).await;
     // MySQL caches the password, and then needs no TLS for it.
     mysql::connect(&bed.server.url("native:pencil", &bed.database)).await;
-    let site = Site::new(to_mysql_socket(&bed).with_server("allow_superusers = true")).await;
-    assert_only_local(&bed, &site, user, "wrong").await;
+    let balancers =
+        Balancers::new(to_mysql_socket(&bed).with_server("allow_superusers = true")).await;
+    assert_only_local(&bed, &balancers, user, "wrong").await;
 }

@@ -25,21 +25,21 @@ const REMOTE: &str = "LOCALHOST";
 const LINES: [&str; 3] = ["ca = \"ca.pem\"", "tls = \"require\"", "tls = \"disable\""];
 
 /// A gateway's file, which lacks a line in one section.
-struct Site {
+struct Draft {
     file: PathBuf,
     settings: GatewayConfig,
     section: &'static str,
 }
 
-impl Site {
+impl Draft {
     fn new(
         dir: &Path,
         certificates: &Generations,
         section: &'static str,
         settings: GatewayConfig,
-    ) -> Site {
+    ) -> Draft {
         fs::copy(&certificates.old.certificate, dir.join("ca.pem")).unwrap();
-        Site {
+        Draft {
             file: dir.join("gateway.toml"),
             settings,
             section,
@@ -94,11 +94,11 @@ fn remote(fixture: &Fixture) -> String {
 }
 
 /// Starts an SQL server with TLS, and prepares the file of a gateway on another machine.
-async fn remote_server(kind: Database, certificates: &Generations) -> (Fixture, Site) {
+async fn remote_server(kind: Database, certificates: &Generations) -> (Fixture, Draft) {
     let fixture = certificates.fixture(kind, &[], &[]).await;
     let settings = fixture.settings_at(remote(&fixture));
-    let site = Site::new(fixture.dir.path(), certificates, kind.scheme(), settings);
-    (fixture, site)
+    let draft = Draft::new(fixture.dir.path(), certificates, kind.scheme(), settings);
+    (fixture, draft)
 }
 
 /// Returns whether a gateway's new connection to PostgreSQL is encrypted.
@@ -111,13 +111,13 @@ async fn is_encrypted(fixture: &Fixture, gateway: &GatewayProcess) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_postgres_is_verified_unless_the_file_asks_for_less() {
     let certificates = Generations::new();
-    let (bed, site) = remote_server(Database::Postgres, &certificates).await;
-    site.assert_stops();
+    let (bed, draft) = remote_server(Database::Postgres, &certificates).await;
+    draft.assert_stops();
     for (line, expected) in LINES.into_iter().zip([true, true, false]) {
-        assert_eq!(is_encrypted(&bed, &site.serve_with(line)).await, expected);
+        assert_eq!(is_encrypted(&bed, &draft.serve_with(line)).await, expected);
     }
-    site.write("");
-    let mut serve = site.command("serve");
+    draft.write("");
+    let mut serve = draft.command("serve");
     serve.env("SSL_CERT_FILE", &certificates.old.certificate);
     assert!(is_encrypted(&bed, &start_with(serve)).await);
 }
@@ -132,29 +132,29 @@ async fn a_remote_pooler_is_verified_although_a_gateway_can_start_without_it() {
     ];
     let tls = "client_tls_sslmode = require\nclient_tls_cert_file = cert.pem\n\
                client_tls_key_file = key.pem\n";
-    let site_at = |port: u16| {
+    let draft_at = |port: u16| {
         let lines =
             format!("mode = 'transaction'\npooler = {{ host = '{REMOTE}', port = {port} }}");
         let settings = bed.settings().with_server(&lines);
-        Site::new(bed.dir.path(), &certificates, "postgres.pooler", settings)
+        Draft::new(bed.dir.path(), &certificates, "postgres.pooler", settings)
     };
     for (settings, line) in [(tls, LINES[0]), ("", LINES[2])] {
         let settings = format!("auth_type = trust\nauth_file = users\n{settings}");
         let pooler = pgbouncer::start(bed.server.port(), &settings, &files).unwrap();
-        let site = site_at(pooler.port());
-        site.assert_stops();
-        let gateway = site.serve_with(line);
+        let draft = draft_at(pooler.port());
+        draft.assert_stops();
+        let gateway = draft.serve_with(line);
         bed.app(gateway.address).await.run("select").await;
     }
-    site_at(free_ports(1).unwrap()[0]).serve_with("");
+    draft_at(free_ports(1).unwrap()[0]).serve_with("");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_mysql_is_verified_also_by_dev() {
     let certificates = Generations::new();
-    let (bed, site) = remote_server(Database::Mysql, &certificates).await;
-    site.assert_stops();
-    let gateway = site.serve_with(LINES[0]);
+    let (bed, draft) = remote_server(Database::Mysql, &certificates).await;
+    draft.assert_stops();
+    let gateway = draft.serve_with(LINES[0]);
     let mut app = mysql::connect(&bed.url("app", gateway.address)).await;
     let cipher = app.query_first("show status like 'Ssl_cipher'");
     let (_, cipher): (String, String) = cipher.await.unwrap().unwrap();
@@ -195,9 +195,9 @@ async fn remote_redis_nodes_and_sentinels_are_verified() {
         format!("sentinels = ['{}']\nmaster = 'far'", sentinel.address()),
     ] {
         let settings = nowhere.clone().with_server(&servers);
-        let site = Site::new(bed.dir.path(), &certificates, "redis", settings);
-        site.assert_stops();
-        let gateway = site.serve_with(LINES[0]);
+        let draft = Draft::new(bed.dir.path(), &certificates, "redis", settings);
+        draft.assert_stops();
+        let gateway = draft.serve_with(LINES[0]);
         let mut app = bed.app(gateway.address).await;
         assert_eq!(app.ask(&["SET", "free:1", "x"]).await, "+OK");
     }
@@ -206,25 +206,25 @@ async fn remote_redis_nodes_and_sentinels_are_verified() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rule_on_required_follows_the_real_address() {
     let certificates = Generations::new();
-    let (bed, mut site) = remote_server(Database::Postgres, &certificates).await;
+    let (bed, mut draft) = remote_server(Database::Postgres, &certificates).await;
     let assert_stops = |command: &mut Command| {
         let said = failure(2, command);
         assert!(said.contains("[tls]\nrequired = false"), "{said}");
     };
 
     // The socket of a service manager takes the place of `listen`.
-    site.write(LINES[0]);
+    draft.write(LINES[0]);
     let socket = OwnedFd::from(TcpListener::bind("0.0.0.0:0").unwrap());
     let script = "exec 3<&0 </dev/null; LISTEN_FDS=1 LISTEN_PID=$$ exec \"$@\"";
     let mut inheriting = Command::new("sh");
     inheriting.args(["-c", script, "sh", GATEWAY, "serve", "--config"]);
-    assert_stops(inheriting.arg(&site.file).stdin(socket));
+    assert_stops(inheriting.arg(&draft.file).stdin(socket));
 
-    let local = site.settings.clone();
-    site.settings = local.clone().set("listen", "0.0.0.0:0");
-    site.write(LINES[0]);
+    let local = draft.settings.clone();
+    draft.settings = local.clone().set("listen", "0.0.0.0:0");
+    draft.write(LINES[0]);
     for name in ["install", "serve", "check"] {
-        assert_stops(&mut site.command(name));
+        assert_stops(&mut draft.command(name));
     }
     let url = bed.admin_url();
     let dev = ["dev", "--listen=0.0.0.0:0", "--postgres", &url];
@@ -232,22 +232,22 @@ async fn the_rule_on_required_follows_the_real_address() {
     assert!(said.contains("?sslmode=disable"), "{said}");
 
     // A reload cannot move the gateway to loopback, and keeps the file if the server fails.
-    site.write(LINES[2]);
-    let (mut serve, log) = (site.command("serve"), bed.dir.path().join("log"));
+    draft.write(LINES[2]);
+    let (mut serve, log) = (draft.command("serve"), bed.dir.path().join("log"));
     serve.stderr(fs::File::create(&log).unwrap());
     let gateway = start_with(serve);
-    let stated = site.settings.clone().with("tls.required = false");
+    let stated = draft.settings.clone().with("tls.required = false");
     for (settings, line, error) in [
         (local, LINES[0], "tls.required"),
         (stated, "", "cannot verify the server"),
     ] {
-        site.settings = settings;
-        site.write(line);
+        draft.settings = settings;
+        draft.write(line);
         gateway.signal(Signal::HUP);
         until(async || fs::read_to_string(&log).unwrap().contains(error)).await;
         assert!(!is_encrypted(&bed, &gateway).await);
     }
-    site.write(LINES[0]);
+    draft.write(LINES[0]);
     gateway.signal(Signal::HUP);
     until(async || is_encrypted(&bed, &gateway).await).await;
 }

@@ -30,38 +30,38 @@ const CERTIFICATES: &str = "
 
 #[test]
 fn later_failures_are_announced_in_postgresql() {
-    let mut site = Site::new(Database::Postgres);
-    let gateway = site.a_healthy_machine_is_silent();
-    site.a_missing_node_is_named_and_stops_no_run(&gateway);
-    site.certificates_in_use_are_announced(&gateway);
-    site.limited_identities_are_announced(&gateway);
+    let mut machine = Machine::new(Database::Postgres);
+    let gateway = machine.a_healthy_machine_is_silent();
+    machine.a_missing_node_is_named_and_stops_no_run(&gateway);
+    machine.certificates_in_use_are_announced(&gateway);
+    machine.limited_identities_are_announced(&gateway);
     drop(gateway);
-    site.a_refused_role_names_setup();
+    machine.a_refused_role_names_setup();
 }
 
 #[test]
 fn later_failures_are_announced_in_mariadb_and_in_mysql() {
-    let site = Site::new(Database::Mysql);
-    let gateway = site.a_healthy_machine_is_silent();
+    let machine = Machine::new(Database::Mysql);
+    let gateway = machine.a_healthy_machine_is_silent();
     // A server blocks a host that abandons too many logins.
-    let aborted = || site.sql("show global status like 'Aborted_connects'");
+    let aborted = || machine.sql("show global status like 'Aborted_connects'");
     let before = aborted();
-    site.certificates_in_use_are_announced(&gateway);
+    machine.certificates_in_use_are_announced(&gateway);
     assert_eq!(aborted(), before);
     drop(gateway);
-    site.a_refused_role_names_setup();
+    machine.a_refused_role_names_setup();
 }
 
 /// A cell, a server that demands TLS, and a machine whose root is `home`.
-struct Site {
+struct Machine {
     kind: Database,
     server: Server,
     cell: DevCell,
     home: TempDir,
 }
 
-impl Site {
-    fn new(kind: Database) -> Site {
+impl Machine {
+    fn new(kind: Database) -> Machine {
         let home = TempDir::new().unwrap();
         shell(home.path(), CERTIFICATES);
         let files = [
@@ -90,23 +90,23 @@ impl Site {
                 mariadb::start(&flags, &files)
             }
         };
-        let site = Site {
+        let machine = Machine {
             kind,
             server: server.unwrap(),
             cell: cell::in_process(Some(home.path().join("cell"))).unwrap(),
             home,
         };
-        site.sql("create database shop");
-        site.sql(kind.choose(
+        machine.sql("create database shop");
+        machine.sql(kind.choose(
             "create user app password 'pw'",
             "create user app@localhost identified by 'pw' require ssl;
              grant select on shop.* to app@localhost; set global require_secure_transport = on",
         ));
-        site.run(
+        machine.run(
             "mkdir -p etc/lockd; cp -r cell/gateway etc/lockd; cp -r cell/client etc/lockd-client",
         );
-        site.setup();
-        site
+        machine.setup();
+        machine
     }
 
     fn a_healthy_machine_is_silent(&self) -> GatewayProcess {

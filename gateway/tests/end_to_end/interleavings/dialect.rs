@@ -14,7 +14,7 @@ pub(super) type Rows = Vec<Vec<String>>;
 
 /// A private server with the fence, the unguarded table `writes`, and a guard rule for the table
 /// `free`.
-pub(super) trait Database {
+pub(super) trait Dialect {
     /// The start of the statement with which a routine pauses.
     const PAUSE: &str;
     /// Whether a gateway may release a login while one of its statements is still in transit.

@@ -16,7 +16,7 @@ use crate::common::{self, Connection, Database, GatewayProcess, LiveCell};
 pub(super) const PREPARED: &str = "--backups-prepared";
 pub(super) const ADMIN_PASSWORD: &str = "Secret-of-boss-1";
 
-pub(super) struct Site {
+pub(super) struct Fleet {
     pub(super) kind: Database,
     pub(super) server: Server,
     pub(super) cell: LiveCell,
@@ -24,20 +24,20 @@ pub(super) struct Site {
     certificates: TempDir,
 }
 
-impl Site {
+impl Fleet {
     /// Starts the servers. The administrator `boss` lacks some rights, and PostgreSQL admits no
     /// gateway.
-    pub(super) fn new(kind: Database) -> Site {
+    pub(super) fn new(kind: Database) -> Fleet {
         let (certificates, runtime) = (TempDir::new().unwrap(), Runtime::new().unwrap());
-        let site = Site {
+        let fleet = Fleet {
             kind,
             server: start_server(kind, &certificates),
             cell: runtime.block_on(LiveCell::start()),
             runtime,
             certificates,
         };
-        site.fill();
-        site
+        fleet.fill();
+        fleet
     }
 
     fn fill(&self) {

@@ -34,7 +34,7 @@ const JOB: &str = concat!(
     "/tests/end_to_end/takeover/billing.sh"
 );
 
-pub(super) struct Site {
+pub(super) struct Billing {
     cell: DevCell,
     advertised: TcpListener,
     node: SocketAddr,
@@ -59,8 +59,8 @@ pub(super) struct Machine {
     frozen: Vec<Pid>,
 }
 
-impl Site {
-    pub(super) async fn start() -> Site {
+impl Billing {
+    pub(super) async fn start() -> Billing {
         let bed = Bed::new().await;
         let admin = bed.admin().await;
         let table = "create table invoices (id int, machine text); grant all on invoices to app";
@@ -73,7 +73,7 @@ impl Site {
         let layout = init(&bed.dir.path().join("cell"), &options).unwrap();
         let node = free_address().unwrap();
         listen_at(&layout.nodes[0], node).unwrap();
-        Site {
+        Billing {
             cell: DevCell::run(layout).unwrap(),
             advertised,
             node,
