@@ -1,16 +1,17 @@
 //! The check of a MariaDB or MySQL fence with many tables, late answers or a missing privilege.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
-
 use gateway::backend::mysql::check::check;
 use gateway::limits::MYSQL_CHECK_BATCH_MAX;
 use gateway::telemetry::findings::{Finding, Severity};
 use mysql_async::prelude::Queryable;
 
 use super::old_fences::{REVISION_3, run_released};
-use crate::common::mysql::{MysqlBed, number, run_all, try_connect, try_connect_with_tickets};
-use crate::slow_checks::{Grant, Site, assert_times_out, forwarder_to, release, until_held};
+use crate::common::Database;
+use crate::common::mysql::{MysqlBed, number, run_all};
+use crate::slow_checks::{
+    assert_times_out, forwarder_to, release, until_held, work_across_restart,
+    work_beside_slow_checks,
+};
 
 async fn administer(bed: &MysqlBed, sql: &str) {
     run_all(&mut bed.admin().await, &Vec::from_iter(sql.split(';'))).await;
@@ -41,38 +42,13 @@ async fn counted_check(bed: &MysqlBed) -> (Vec<Finding>, usize) {
 
 #[tokio::test]
 async fn a_slow_check_finishes_and_delays_no_reload_drain_or_stop() {
-    let bed = MysqlBed::new().await;
-    let (dir, text) = (bed.dir.path(), bed.config_text());
-    let site = Site::new(dir, &text, &bed.server, "look_at_logins").await;
-    let url = bed.url("root", site.gateway.address);
-    Box::pin(site.work_beside_slow_checks(
-        async || try_connect(&url).await.is_ok(),
-        async || administer(&bed, "drop trigger fence_u_orders").await,
-    ))
-    .await;
+    Box::pin(work_beside_slow_checks(Database::Mysql)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logins_on_a_restarted_server_outlast_its_discovery() {
-    let mut bed = MysqlBed::alone().await;
-    let grant = Grant::of(&bed.lock("orders/1")).await;
-    let (dir, text) = (bed.dir.path(), grant.with_cell(&bed.config_text()));
-    let site = Site::new(dir, &text, &bed.server, "look_at_logins").await;
-    let first = site.gateway.address;
-    let url = bed.url("app", first);
-    let log_in = async |address: SocketAddr| {
-        let url = url.replace(&first.to_string(), &address.to_string());
-        try_connect_with_tickets(&url, &grant.ticket).await.unwrap()
-    };
-    let server = (
-        Arc::get_mut(&mut bed.server).unwrap(),
-        "g.variable_name = 'Uptime'; call",
-    );
-    Box::pin(site.work_across_restart(server, log_in, async |conn| {
-        let write = "update orders set v = 'new' where id = 1";
-        conn.query_drop(write).await.unwrap();
-    }))
-    .await;
+    let probe = "g.variable_name = 'Uptime'; call";
+    Box::pin(work_across_restart(Database::Mysql, probe)).await;
 }
 
 #[tokio::test]
