@@ -313,17 +313,6 @@ impl Bed {
         connect(&self.server.url("app", &self.database)).await
     }
 
-    pub fn config_text(&self) -> String {
-        format!(
-            "listen = \"127.0.0.1:0\"\n\
-             [postgres]\nurl = \"{}\"\n\
-             [[guard]]\ntable = \"public.orders\"\nlock = \"orders/%\"\n\
-             [[guard]]\ntable = \"stock\"\nlock = \"stock/%\"\n\
-             [cell]\nclient_config = \"client.toml\"\n",
-            self.server.url("fence_gateway", &self.database)
-        )
-    }
-
     pub fn postgres(&self) -> PostgresConfig {
         match self.config().upstream {
             Upstream::Postgres(postgres) => postgres,

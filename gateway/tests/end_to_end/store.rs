@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::http::store_settings;
+use crate::common::store_settings;
 use crate::common::{granted, in_time, start_with, ticket, until, verifier, write_client_config};
 
 struct Server {

@@ -158,7 +158,7 @@ impl Fixture {
                 .with("failover = false")
                 .with_guard("orders", &self.lock("orders/%"))
                 .with_guard(&format!("{}.stock", self.database), &self.lock("stock/%")),
-            Database::Redis => super::redis::settings(&address.to_string(), false),
+            Database::Redis => super::redis::settings(&address.to_string()),
         };
         settings.with(&self.rules)
     }
@@ -314,6 +314,6 @@ pub fn start_tls_server(
 
 /// Returns the settings of a gateway for the embedded store, without guard rules.
 pub fn store_settings() -> GatewayConfig {
-    let settings = GatewayConfig::parse("listen = '127.0.0.1:0'\nstore.data = 'data'");
+    let settings = GatewayConfig::parse("listen = '127.0.0.1:0'\nstore.data = 'store'");
     settings.with_cell("client.toml".as_ref())
 }

@@ -64,10 +64,6 @@ impl HttpBed {
         settings.with(&self.more)
     }
 
-    pub fn config_text(&self) -> String {
-        self.settings().to_string()
-    }
-
     pub fn config_file(&self) -> PathBuf {
         self.settings().write(&self.dir)
     }
@@ -103,12 +99,6 @@ fn orders_settings(server: impl Display, name: &str) -> GatewayConfig {
     );
     let settings = settings.set("http.url", format!("http://{server}"));
     settings.set("http.control", format!("{name}.sock"))
-}
-
-/// Returns the settings of a gateway with an embedded store in the directory `store`.
-pub fn store_settings() -> GatewayConfig {
-    let settings = GatewayConfig::parse("listen = '127.0.0.1:0'\nstore.data = 'store'");
-    settings.with_cell("client.toml".as_ref())
 }
 
 /// A test client's HTTP connection, on which it sends raw bytes.

@@ -26,9 +26,6 @@ static INSTALLING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// locks.
 pub const CLEAR: &str = "set @fence_ticket = ''";
 
-/// The first line of [`MysqlBed::config_text`].
-pub const NO_FAILOVER: &str = "failover = false\n";
-
 /// The sequence number of a registration without the flag that `fence.is_binding` reads.
 pub const UNBOUND: i64 = (3 << 61) + 8;
 
@@ -210,25 +207,6 @@ impl MysqlBed {
     /// Connects as the application, bypassing the gateway.
     pub async fn bypass(&self) -> Conn {
         connect(&self.server.url("app", &self.database)).await
-    }
-
-    /// Returns the configuration for a server without a replica. Its binary log would otherwise
-    /// make the gateway check the tests' tickets with a lock service.
-    pub fn config_text(&self) -> String {
-        format!("{NO_FAILOVER}{}", self.default_config_text())
-    }
-
-    pub fn default_config_text(&self) -> String {
-        format!(
-            "listen = \"127.0.0.1:0\"\n\
-             [mysql]\nurl = \"{}\"\n\
-             [[guard]]\ntable = \"orders\"\nlock = \"{database}/orders/%\"\n\
-             [[guard]]\ntable = \"{database}.stock\"\nlock = \"{database}/stock/%\"\n{}\
-             [cell]\nclient_config = \"client.toml\"\n",
-            self.server.url("fence_gateway", &self.database),
-            self.rules,
-            database = self.database,
-        )
     }
 
     pub fn mysql(&self) -> MysqlConfig {

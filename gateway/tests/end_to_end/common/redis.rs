@@ -1,7 +1,6 @@
 //! Redis fixtures: a private server with the fence, gateways in front of it, and a client that
 //! sends exactly the bytes it is told to.
 
-use std::fmt::Display;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
@@ -201,39 +200,15 @@ impl RedisBed {
         settings.with_server(keys)
     }
 
-    pub fn config_text(&self) -> String {
-        let (own, app) = match self.is_in_data() {
-            true => ("password = \"gateway\"\nfence = \"data\"", ""),
-            false => (
-                "password = \"gateway's\"",
-                "[[redis.app]]\nname = \"app\"\npassword = \"app\"\n",
-            ),
-        };
-        format!(
-            "listen = \"127.0.0.1:0\"\nhandshake_timeout = \"20s\"\n\
-             [redis]\nhost = \"127.0.0.1\"\nport = {}\nuser = \"lockd-gateway\"\n\
-             {own}\nfree = [\"free:*\"]\n{app}\
-             [[guard]]\nkeys = \"orders:*\"\nlock = \"orders/%\"\n\
-             [[guard]]\nkeys = \"stock:*\"\nlock = \"stock/%\"\n\
-             [[guard]]\nkeys = [\"item:{{id}}\", \"item:{{id}}:*\"]\nlock = \"items/{{id}}\"\n\
-             [cell]\nclient_config = \"client.toml\"\n",
-            self.server.port()
-        )
-    }
-
     pub fn redis(&self) -> RedisConfig {
         self.redis_of(&self.settings())
     }
 
-    pub fn redis_of(&self, settings: &impl Display) -> RedisConfig {
-        match self.config_of(settings).upstream {
+    pub fn redis_of(&self, settings: &GatewayConfig) -> RedisConfig {
+        match self.parse(settings).upstream {
             Upstream::Redis(redis) => redis,
             _ => panic!("not Redis"),
         }
-    }
-
-    fn config_of(&self, settings: &impl Display) -> Config {
-        self.parse(&GatewayConfig::parse(&settings.to_string()))
     }
 
     /// Installs the fence with these settings, as the administrator, and returns the notes.
@@ -254,7 +229,7 @@ impl RedisBed {
 
     pub async fn gateway_of(
         &self,
-        settings: &impl Display,
+        settings: &GatewayConfig,
         change: impl FnOnce(&mut Config),
     ) -> Running {
         run(Arc::new(self.make_gateway(settings, change))).await
@@ -263,10 +238,10 @@ impl RedisBed {
     /// Builds a gateway without starting to serve.
     pub fn make_gateway(
         &self,
-        settings: &impl Display,
+        settings: &GatewayConfig,
         change: impl FnOnce(&mut Config),
     ) -> Gateway {
-        let mut config = self.config_of(settings);
+        let mut config = self.parse(settings);
         change(&mut config);
         let Upstream::Redis(redis) = &config.upstream else {
             panic!("not Redis")
@@ -304,7 +279,7 @@ impl From<RedisBed> for Fixture {
 }
 
 /// Returns the settings of a gateway in front of the server at this address.
-pub fn settings(address: &str, is_in_data: bool) -> GatewayConfig {
+pub fn settings(address: &str) -> GatewayConfig {
     let common = r#"
         listen = "127.0.0.1:0"
         cell.client_config = "client.toml"
@@ -318,20 +293,12 @@ pub fn settings(address: &str, is_in_data: bool) -> GatewayConfig {
           { keys = ["item:{id}", "item:{id}:*"], lock = "items/{id}" },
         ]"#;
     let (host, port) = address.split_once(':').unwrap();
-    let settings = GatewayConfig::parse(common).with(if is_in_data { IN_DATA } else { "" });
-    settings.with_server(&format!("host = '{host}'\nport = {port}"))
+    GatewayConfig::parse(common).with_server(&format!("host = '{host}'\nport = {port}"))
 }
 
 /// Adds a guard rule at the front, which changes the positions of all other rules.
 pub fn with_first_rule(rule: &str, settings: &GatewayConfig) -> GatewayConfig {
     GatewayConfig::parse(rule).with(&settings.to_string())
-}
-
-/// Adds a guard rule to a configuration: the keys `invoice:*` are covered by the locks
-/// `invoices/%`.
-pub fn with_invoices(text: &str) -> String {
-    let rule = "[[guard]]\nkeys = \"invoice:*\"\nlock = \"invoices/%\"\n";
-    text.replacen("[[guard]]", &format!("{rule}[[guard]]"), 1)
 }
 
 #[track_caller]

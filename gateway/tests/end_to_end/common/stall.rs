@@ -43,12 +43,6 @@ impl Stall {
             tokio::time::sleep(pause).await;
         }
     }
-
-    /// Returns a configuration that connects to this proxy in place of the server.
-    pub fn in_front(&self, text: &str, server: SocketAddr) -> String {
-        let line = |address: SocketAddr| format!("port = {}\n", address.port());
-        text.replace(&line(server), &line(self.address))
-    }
 }
 
 impl Drop for Stall {

@@ -15,7 +15,8 @@ use lockd_protocol::types::LockName;
 use lockd_testbed::cell::in_process;
 use lockd_testbed::process::Process;
 
-use crate::common::http::{call, store_settings};
+use crate::common::http::call;
+use crate::common::store_settings;
 use crate::lock_service::cell;
 use crate::lock_service::cell::{bind, client_of};
 

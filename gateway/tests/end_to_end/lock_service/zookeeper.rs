@@ -7,7 +7,7 @@ use gateway::config::{Config, LockService, TlsFiles};
 use gateway::lock_service::{Cell as _, ZookeeperCell};
 use lockd_protocol::types::{LockName, Token};
 
-use crate::common::http::store_settings;
+use crate::common::store_settings;
 use crate::common::zookeeper::{Holder, Zookeeper};
 use crate::common::{Database, Fixture, certificate, start_gateway, until};
 use crate::lock_service::logins::{Queue, only_the_holder_logs_in, with_fenced_user};

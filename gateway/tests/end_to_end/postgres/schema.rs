@@ -5,9 +5,6 @@ mod migrations;
 mod new_tables;
 mod restores;
 
-use std::fmt::Display;
-use std::path::PathBuf;
-
 use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
 use gateway::config::{PostgresConfig, Upstream};
@@ -28,20 +25,8 @@ pub(crate) fn settings_with(bed: &Fixture, rules: &str) -> GatewayConfig {
     bed.settings().without("guard").with(rules)
 }
 
-pub(crate) fn text_with(bed: &Bed, rules: &str) -> String {
-    settings_with(bed, rules).to_string()
-}
-
-/// Writes the gateway's configuration file into the test's directory.
-pub(crate) fn write_config(bed: &Bed, text: &str) -> PathBuf {
-    let file = bed.dir.path().join("gateway.toml");
-    std::fs::write(&file, text).unwrap();
-    file
-}
-
-pub(crate) fn parsed(bed: &Fixture, settings: &impl Display) -> PostgresConfig {
-    let settings = GatewayConfig::parse(&settings.to_string());
-    match bed.parse(&settings).upstream {
+pub(crate) fn parsed(bed: &Fixture, settings: &GatewayConfig) -> PostgresConfig {
+    match bed.parse(settings).upstream {
         Upstream::Postgres(postgres) => postgres,
         _ => panic!("not PostgreSQL"),
     }

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use crate::common::raw::{queries, query};
-use crate::common::{Bed, until};
+use crate::common::{Bed, in_time, until};
 use crate::postgres::routes::{Route, holder, ways_with_pool};
 use crate::postgres::schema::run;
 use crate::postgres::without_rules::count;
@@ -98,18 +98,29 @@ async fn a_savepoint_rollback_leaves_no_unlocked_write() {
             "begin; savepoint s",
             "begin isolation level repeatable read; savepoint s",
         ] {
-            token += 3;
-            let mut a = holder(&bed, gateway, token).await;
-            let said = a.say(&[begin, &write("a"), "rollback to s"]).await;
-            assert!(said.contains(&"done UPDATE 1".to_owned()), "{said:?}");
-            // After the rollback to the savepoint the old holder has no lock, so the admission
-            // terminates no session.
-            let mut b = holder(&bed, gateway, token + 1).await;
-            assert_eq!(b.say(&[&write("b")]).await, ["done UPDATE 1"]);
-            let said = a.say(&[&write("late"), "commit"]).await;
+            let said = in_time(async {
+                loop {
+                    token += 3;
+                    let mut a = holder(&bed, gateway, token).await;
+                    let said = a.say(&[begin, &write("a"), "rollback to s"]).await;
+                    assert!(said.contains(&"done UPDATE 1".to_owned()), "{said:?}");
+                    // After the rollback to the savepoint the old holder has no lock, so the
+                    // admission terminates no session.
+                    let mut b = holder(&bed, gateway, token + 1).await;
+                    assert_eq!(b.say(&[&write("b")]).await, ["done UPDATE 1"]);
+                    a.try_send(&queries(&[&write("late"), "commit"])).await;
+                    let said = a.outcome(&[], 2).await;
+                    assert_eq!(bed.value("orders").await, "b");
+                    // On a slow machine, the gateway pins the idle transaction again before the
+                    // admission, which then ends it. That does not test the write, so repeat.
+                    if !said.contains(&"closed".to_owned()) {
+                        return said;
+                    }
+                }
+            })
+            .await;
             assert!(is_stale(&said[0]), "{said:?}");
             assert_eq!(said[1], "done ROLLBACK");
-            assert_eq!(bed.value("orders").await, "b");
             // A write before the savepoint keeps its lock across the rollback.
             let mut c = holder(&bed, gateway, token + 2).await;
             let kept = [

@@ -130,7 +130,8 @@ mod tests {
         let config = config.with_server("fenced_users = ['a']").without("listen");
         let config = config.with_server("fenced_users = ['b']").without("cell");
         let config = config.with_url("mysql://b/shop").with_guard("stock", "s");
-        let expected = r#"guard = [{ table = "orders", lock = "it's" }, { table = "stock", lock = "s" }]
+        let expected = r#"
+            guard = [{ table = "orders", lock = "it's" }, { table = "stock", lock = "s" }]
             mysql = { url = "mysql://b/shop", fenced_users = ["b"] }"#;
         let written = GatewayConfig::parse(&config.to_string());
         assert_eq!(written.0, GatewayConfig::parse(expected).0);

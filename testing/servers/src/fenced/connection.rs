@@ -12,8 +12,8 @@ use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 use super::Database;
 
-/// The default timeout of a login or a command. Only a hang reaches it.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Commands have no timeout by default, because a test could take its error for a refusal.
+const NO_TIMEOUT: Duration = Duration::MAX;
 
 /// A connection to a database, or to its gateway.
 pub struct Connection {
@@ -47,20 +47,20 @@ impl Connection {
     /// Logs in. The URL's scheme selects the protocol.
     ///
     /// # Errors
-    /// If the login fails or hangs.
+    /// If the login fails.
     pub async fn open(url: &str) -> Result<Connection, Failure> {
-        Connection::open_within(url, None, PATIENCE).await
+        Connection::open_within(url, None, NO_TIMEOUT).await
     }
 
     /// Logs in to an SQL server with start-up tickets.
     ///
     /// # Errors
-    /// If the login fails or hangs.
+    /// If the login fails.
     pub async fn open_under(url: &str, tickets: &str) -> Result<Connection, Failure> {
-        Connection::open_within(url, Some(tickets), PATIENCE).await
+        Connection::open_within(url, Some(tickets), NO_TIMEOUT).await
     }
 
-    /// Logs in, with another timeout for the login and for later commands.
+    /// Logs in, with a timeout for the login and for later commands.
     ///
     /// # Errors
     /// If the login fails or times out.

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::common::etcd::Etcd;
-use crate::common::http::store_settings;
+use crate::common::store_settings;
 
 pub(super) fn cell(settings: &str) -> EtcdCell {
     let locks = format!("[locks]\nservice = 'etcd'\n{settings}");
