@@ -37,7 +37,7 @@ const PROGRAMS: &str = "../contract/programs.py";
 pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     let workshop = workshop(variables)?;
     workshop.lint()?;
-    build(&workshop)?;
+    build(&workshop, false)?;
     let run = |tool: &str, arguments: &[&str]| run_tool(&workshop, tool, arguments);
     // Without `--config`, ruff would use its defaults for a file outside of the package.
     let files = ["--config", "pyproject.toml", ".", PROGRAMS, EXAMPLE];
@@ -71,7 +71,7 @@ pub(crate) fn workshop(variables: &Variables) -> Result<Workshop, Failure> {
 }
 
 /// Builds the package, and installs it in an environment with the tests' tools and libraries.
-pub(crate) fn build(workshop: &Workshop) -> Result<(), Failure> {
+pub(crate) fn build(workshop: &Workshop, is_optimised: bool) -> Result<(), Failure> {
     let run = |tool: &str, arguments: &[&str]| run_tool(workshop, tool, arguments);
     workshop.provide(REQUIREMENTS, || {
         make_environment(&workshop.directory.join(ENVIRONMENT))?;
@@ -85,7 +85,12 @@ pub(crate) fn build(workshop: &Workshop) -> Result<(), Failure> {
     // Remove old wheels, or one of an earlier version could be installed in place of the new one.
     let _ = fs::remove_dir_all(&wheels);
     let wheels = wheels.to_string_lossy();
-    run("maturin", &["build", "--locked", "--out", &wheels])?;
+    let profile = if is_optimised {
+        "--profile=release"
+    } else {
+        "--profile=dev"
+    };
+    run("maturin", &["build", "--locked", profile, "--out", &wheels])?;
     let install = ["install", "--quiet", "--force-reinstall", "--no-index"];
     let package = ["--find-links", &wheels, "lockd"];
     run("pip", &[&install[..], &package].concat())
@@ -94,7 +99,7 @@ pub(crate) fn build(workshop: &Workshop) -> Result<(), Failure> {
 /// Repeats some tests with the lowest supported libraries in front of the environment's own.
 pub(crate) fn check_lowest_versions(variables: &Variables) -> Result<(), Failure> {
     let newest = workshop(variables)?;
-    build(&newest)?;
+    build(&newest, false)?;
     let tools = &tools(&newest);
     let mut workshop = Workshop {
         directory: newest.directory.join("lowest"),

@@ -38,10 +38,11 @@ pub(super) fn measure(variables: &Variables) -> Result<(), Failure> {
 }
 
 fn build_workers(variables: &Variables) -> Result<(), Failure> {
-    python::build(&python::workshop(variables)?)?;
+    // Users get optimised native modules, and each statement calls them.
+    python::build(&python::workshop(variables)?, true)?;
 
     let mut workshop = Workshop::new("node", variables)?;
-    node::build(&mut workshop, false)?;
+    node::build(&mut workshop, true)?;
     workshop.run("npm", &["run", "pretest"], &workshop.directory)?;
     workshop.run("npx", &["tsc", "--project", "tests"], &workshop.directory)?;
 
