@@ -10,13 +10,14 @@ use std::time::Instant;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::admin::OTHER_SERVER;
-use super::{acl, history};
-use crate::backend::redis::Gateway;
-use crate::backend::redis::setup::check;
-use crate::backend::redis::setup::report::Report;
-use crate::backend::redis::wire::link::Link;
-use crate::backend::redis::wire::{redirect, resp};
+use super::Gateway;
+use super::fence::admin::OTHER_SERVER;
+use super::fence::hash::Connected;
+use super::fence::{acl, history};
+use super::setup::check;
+use super::setup::report::Report;
+use super::wire::link::Link;
+use super::wire::{redirect, resp};
 use crate::fence::refusal::Refusal;
 use crate::limits::{ADMIN_CALL_TIMEOUT, FENCE_LOOK_PAUSE, FENCE_LOOK_TIMEOUT, FENCE_RETRY_PAUSE};
 use crate::net::stream::Stream;
@@ -55,12 +56,12 @@ impl Unserved {
     /// Builds the error reply for the client.
     pub(crate) fn line(&self) -> Vec<u8> {
         match self {
-            Unserved::Link(CallError::Server(text)) if redirect::is_order(text.as_bytes()) => {
+            Unserved::Link(CallError::Server(it)) if redirect::is_order(it.message.as_bytes()) => {
                 resp::line('-', redirect::REPLACEMENT)
             }
             // Forward the server's own errors unchanged, because drivers recognise them (LOADING,
             // for example).
-            Unserved::Link(CallError::Server(text)) => resp::line('-', text),
+            Unserved::Link(CallError::Server(it)) => resp::line('-', &it.message),
             Unserved::Link(CallError::Dial(error)) => resp::line('-', &format!("ERR {error}")),
             Unserved::NoPrimary(reason) => resp::line('-', &format!("MASTERDOWN {reason}")),
             other => {
@@ -192,11 +193,16 @@ async fn identify_without_password(gateway: &Gateway) -> Result<(Stream, String)
 
 /// Checks the fence over a new connection, or over an open one if the server refuses that.
 async fn run_check(gateway: &Gateway) -> Result<Report, Unserved> {
+    let config = &gateway.admin.config;
+    let over_open = async move |c: &mut Connected| {
+        let report = Box::pin(check::over(&mut c.link, config)).await?;
+        report.if_conclusive()
+    };
     let checking = async {
-        let report = check::one_server(&gateway.admin.config).await;
+        let report = check::one_server(config).await;
         match report.and_then(Report::if_conclusive) {
             Ok(report) => Ok(report),
-            Err(error) => gateway.admin.check().await.map_err(|_| error),
+            Err(error) => gateway.admin.read(over_open).await.map_err(|_| error),
         }
     };
     let report = timeout(FENCE_LOOK_TIMEOUT, Box::pin(checking)).await;
