@@ -160,6 +160,12 @@ impl Refusal {
          its lock, or connect without the ticket",
     );
 
+    /// The refusal of a transaction's first ticket if it is empty, blank or NULL.
+    pub const EMPTY_FIRST_TICKET: Refusal = Refusal::Misplaced(
+        "the ticket is empty or NULL, and would fence nothing; run the program under its lock and \
+         pass it the lock's ticket, or leave this statement out",
+    );
+
     /// The refusal of a statement that presents tickets for a whole SQL session. The gateway closes
     /// the connection, so that a program which catches the error cannot continue unfenced.
     pub const SESSION_TICKET: Refusal = Refusal::Misplaced(

@@ -44,6 +44,8 @@ pub(super) struct Lifetime {
     objection: Option<Refused>,
     registration: Registration,
     counted: Counted,
+    /// Whether the server has ever received a presentation on this connection.
+    has_presented: bool,
     loss: Option<Loss>,
     /// Whether the gateway has forgotten a loss because the current command ends its transaction.
     is_ending_loss: bool,
@@ -116,6 +118,7 @@ impl Lifetime {
             objection: None,
             registration: Registration::default(),
             counted: Counted::default(),
+            has_presented: false,
             loss: None,
             is_ending_loss: false,
             ownership: Ownership::default(),

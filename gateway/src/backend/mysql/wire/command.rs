@@ -161,6 +161,11 @@ impl<'a> Command<'a> {
         self.is_whole && self.query_text().is_some_and(statement::is_plain_begin)
     }
 
+    /// Whether the command only sets the transaction's ticket to `NULL`.
+    pub(crate) fn is_null_ticket(self) -> bool {
+        self.is_whole && self.query_text().is_some_and(statement::is_null_ticket)
+    }
+
     /// Whether the command consists of exactly these bytes.
     pub(crate) fn is(self, payload: &[u8]) -> bool {
         self.is_whole && self.payload == payload

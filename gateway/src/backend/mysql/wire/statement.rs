@@ -100,6 +100,16 @@ fn judge_one(mut rest: Scanner<'_>) -> Verdict<'_> {
     }
 }
 
+/// Whether the text is only `SET @fence_transaction_ticket = NULL`.
+pub(crate) fn is_null_ticket(text: &[u8]) -> bool {
+    let mut rest = Scanner::new(text);
+    is_one_of(rest.word(), &["set"])
+        && skip_variable(&mut rest, TRANSACTION_VARIABLE)
+        && rest.skip_assignment()
+        && skip_null(&mut rest)
+        && rest.is_at_end()
+}
+
 /// Whether the text assigns anything but `NULL` or an empty string to `@fence_ticket`.
 fn sets_session_ticket(whole: Scanner<'_>) -> bool {
     let is_set_in_list = |mut rest: Scanner<'_>| {

@@ -107,7 +107,7 @@ impl Relay {
             return self.raise(header, &UNREADABLE.statement());
         }
         let (passes, denial) = self.take_admission();
-        if let Some(denial) = denial {
+        if let Some(denial) = denial.or_else(|| self.deny_if_empty(&bind.tickets)) {
             return self.raise(header, &denial.statement());
         }
         let mut edits = Edits::default();
@@ -149,6 +149,9 @@ impl Relay {
                     let denial = denial.unwrap_or(UNREADABLE);
                     return Err((statement.span.clone(), denial.statement().into()));
                 };
+                if let Some(denial) = self.deny_if_empty(tickets) {
+                    return Err((statement.span.clone(), denial.statement().into()));
+                }
                 // Further on in a Query, the pin reports a snapshot that is too old.
                 for text in self.preliminaries(passes).iter().filter(|_| number == 0) {
                     self.insert_statement(edits, start, text);
@@ -216,6 +219,15 @@ impl Relay {
             Admission::Done(passes, refusal) => (passes, refusal.map(Denial::Fence)),
             Admission::NotAsked | Admission::NotRemembered => (Vec::new(), None),
         }
+    }
+
+    /// Denies a statement whose tickets are all empty, unless the transaction has presented tickets
+    /// that it can withdraw. An unset variable would otherwise leave the transaction unfenced.
+    fn deny_if_empty(&self, tickets: &[Presented]) -> Option<Denial> {
+        let is_empty = |it: &Presented| it.text.trim_ascii().is_empty();
+        let are_empty = !tickets.is_empty() && tickets.iter().all(is_empty);
+        (are_empty && !self.expected.forecast().has_tickets)
+            .then_some(Denial::Fence(Refusal::EMPTY_FIRST_TICKET))
     }
 
     /// Collects the edits that put passes into one statement, and returns its meaning.

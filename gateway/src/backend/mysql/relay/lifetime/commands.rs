@@ -61,6 +61,9 @@ impl Lifetime {
         if let Some(step) = self.step_before(command, effects()) {
             return step;
         }
+        if self.is_empty_ticket(command, special.as_ref()) {
+            return Step::Refuse(Refused::Tickets(Refusal::EMPTY_FIRST_TICKET));
+        }
         let forecast = transaction.forecast(effects());
         if forecast.continues_after_end && transaction.has_valid_tickets() {
             return Step::Refuse(Refused::PastTransaction);
@@ -183,7 +186,12 @@ impl Lifetime {
                 messages::MISPLACED
             }
             Refused::SessionTicket => Refusal::SESSION_TICKET,
-            Refused::Tickets(refusal) => refusal.clone(),
+            Refused::Tickets(refusal) => {
+                if *refusal == Refusal::EMPTY_FIRST_TICKET && !self.has_transaction_tickets() {
+                    self.lose(Cause::Refused);
+                }
+                refusal.clone()
+            }
             Refused::Lost(_) => Refusal::NoTicket {
                 resource: "any table".into(),
                 wanted: "the lock whose ticket the session has lost".into(),

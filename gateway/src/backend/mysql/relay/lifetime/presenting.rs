@@ -10,7 +10,7 @@ use super::loss::{Cause, Loss, Span};
 use super::transaction::Tickets;
 use super::{Event, Lifetime, Output, Own, Phase, Request};
 use crate::backend::mysql::relay::Earlier;
-use crate::backend::mysql::wire::command::Special;
+use crate::backend::mysql::wire::command::{Command, Special};
 use crate::backend::mysql::wire::messages::{self, Unwelcome};
 use crate::backend::mysql::wire::packet;
 use crate::backend::mysql::wire::response::report_transaction;
@@ -51,8 +51,26 @@ impl Held {
 }
 
 impl Lifetime {
+    /// Whether a command presents an empty ticket that can only be a mistake, such as an unset
+    /// variable. The other empty forms have to pass:
+    ///
+    /// - Wrapped pools withdraw tickets that a statement may have used up. After an interruption,
+    ///   Python's pool also does so in a transaction that has never had any.
+    /// - Flyway sets the connection's variables to `NULL`, and in MySQL those of all connections.
+    pub(super) fn is_empty_ticket(&self, command: Command<'_>, special: Option<&Special>) -> bool {
+        let is_in_transaction = self.transaction.has_begun() || !self.transaction.autocommits();
+        match special {
+            Some(Special::Present(it)) if it.is_empty() => {
+                !self.has_presented && !is_in_transaction
+            }
+            Some(Special::Present(it)) => it.trim_ascii().is_empty(),
+            _ => self.is_mariadb && !self.has_presented && command.is_null_ticket(),
+        }
+    }
+
     /// Notes a forwarded command whose answer must be held back.
     pub(super) fn hold(&mut self, special: Special) {
+        self.has_presented |= matches!(special, Special::Present(_));
         self.held = Some(Held::new(special));
         // A command that only presents tickets cannot change the transaction, so start the
         // admission without waiting for the server's answer.

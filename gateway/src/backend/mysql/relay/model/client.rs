@@ -146,6 +146,7 @@ impl Client {
         match (intent, outcome) {
             (Intent::SessionTicket, Outcome::Refused(5)) => return Ok(()),
             (Intent::SessionTicket, _) => return Err(Fault::SurvivingSession),
+            (Intent::Present(" "), Outcome::Done) => return Err(Fault::UnfencedWrite),
             (Intent::Rollback, Outcome::Done) | (_, Outcome::Refused(1 | 4))
                 if server.is_closed() =>
             {
@@ -188,7 +189,8 @@ impl Client {
             Intent::Present(tickets) => {
                 it.has_failed = true;
                 it.is_announced |= !self.login.is_empty();
-                it.is_refused |= !tickets.is_empty() && (code == 1 || it.tickets.is_empty());
+                let is_withdrawal = tickets.is_empty() && code != 5;
+                it.is_refused |= !is_withdrawal && (code == 1 || it.tickets.is_empty());
             }
             Intent::Commit => {
                 self.is_open = false;

@@ -15,6 +15,7 @@ queries! {
     A: "set @fence_transaction_ticket='a'", Intent::Present("a"), [];
     B: "set @fence_transaction_ticket='b'", Intent::Present("b"), [];
     WITHDRAW: "set @fence_transaction_ticket=''", Intent::Present(""), [];
+    BLANK: "set @fence_transaction_ticket=' '", Intent::Present(" "), [];
     SESSION: "set @fence_ticket='b'", Intent::SessionTicket, [];
     CLEAR: "set @fence_ticket=''", Intent::Neutral, [];
     NULL: "set @fence_ticket=null", Intent::Neutral, [];
@@ -103,6 +104,11 @@ fn a_ticket_outlasts_lock_tables_in_mysql() {
 #[test]
 fn a_further_ticket_adds_to_earlier_ones() {
     with("a b", &[B, WITHDRAW]).check();
+}
+
+#[test]
+fn a_blank_ticket_unfences_no_write() {
+    with("a", &[MANUAL, BLANK, WITHDRAW]).check();
 }
 
 #[test]

@@ -80,6 +80,8 @@ pub(crate) struct Transaction {
     pub(crate) has_snapshot: bool,
     pub(crate) has_executed: bool,
     has_presented: bool,
+    /// Whether a ticket that is not empty was presented, even if it has ended since.
+    had_ticket: bool,
     /// Whether a ticket was presented inside a savepoint, on a direct connection. A gateway would
     /// then send its pin before `RESET ALL`, and that query takes the transaction's snapshot.
     pins_at_reset: bool,
@@ -102,6 +104,11 @@ pub(crate) struct Level {
     pub(crate) rows: usize,
     pub(crate) has_table_lock: bool,
     is_read_only: bool,
+}
+
+/// Whether a statement presents an empty ticket.
+fn presents_nothing(sql: &str) -> bool {
+    sql.contains("'fence.ticket', ''") || sql.contains("local fence.ticket = ''")
 }
 
 pub(crate) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
@@ -221,6 +228,7 @@ impl Model {
         // In a failed transaction, the server reports a wrong number of parameters (08P01). The
         // gateway does not forward a ticket's Bind, and reports the failed transaction (25P02).
         self.gateway_differs |= !fits && self.has_failed() && sql.contains("fence.ticket");
+        self.gateway_differs |= !fits && presents_nothing(&sql);
         require(fits, "08P01")?;
         self.start(&sql)?;
         self.is_wrapped |= is_routine(&sql) && self.is_fenced_outside_block();
@@ -234,6 +242,8 @@ impl Model {
         for (index, literal) in literals.iter().enumerate().rev() {
             sql = sql.replace(&format!("${}", index + 1), literal);
         }
+        // The gateway refuses an empty first ticket as soon as it is bound.
+        self.gateway_differs |= !self.transaction.had_ticket && presents_nothing(&sql);
         self.transaction.portals.insert(portal.into(), sql);
         self.say(b'2', b"");
         Ok(())
@@ -483,6 +493,12 @@ impl Model {
         self.announced
             .take_if(|it| tickets_in(value).any(|own| own == *it));
         self.transaction.has_presented = true;
+        self.transaction.had_ticket |= tickets_in(value).next().is_some();
+        assert!(
+            self.transaction.had_ticket || !self.is_relayed,
+            "an empty first ticket has reached the server"
+        );
+        self.gateway_differs |= !self.transaction.had_ticket;
         self.transaction.pins_at_reset |=
             !self.is_relayed && !value.is_empty() && !self.transaction.savepoints.is_empty();
         let level = &mut self.transaction.level;
