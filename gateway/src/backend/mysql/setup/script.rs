@@ -20,6 +20,22 @@ pub(crate) const KEY_TYPES: &str = "^((tiny|small|medium|big)?int|decimal|uuid|(
 /// lists all tables of the server.
 const CATALOG_NAME: &str = "varchar(64) /*M! character set utf8mb3 collate utf8mb3_bin */";
 
+/// A query for the global privileges of MariaDB's roles, which `information_schema.user_privileges`
+/// leaves out. It knows the privileges that `gateway check` asks for, by their bits in
+/// `mysql.global_priv`.
+const ROLE_PRIVILEGES: &str = "select quote(r.user) as grantee,
+          convert(p.name using utf8mb3) collate utf8mb3_bin as privilege_type
+        from mysql.global_priv r
+        join (select 1 as place, 'INSERT' as name union select 2, 'UPDATE'
+          union select 3, 'DELETE' union select 4, 'CREATE' union select 5, 'DROP'
+          union select 13, 'ALTER' union select 15, 'SUPER'
+          union select 16, 'CREATE TEMPORARY TABLES' union select 18, 'EXECUTE'
+          union select 23, 'CREATE ROUTINE' union select 24, 'ALTER ROUTINE'
+          union select 27, 'TRIGGER' union select 29, 'DELETE HISTORY'
+          union select 30, 'SET USER' union select 37, 'BINLOG REPLAY') p
+          on cast(json_value(r.priv, '$.access') as unsigned) >> p.place & 1
+       where r.priv regexp '\"is_role\": ?true'";
+
 /// The comment of the table `fence.floor`, up to the number of the version.
 pub(crate) const VERSION_PREFIX: &str = "lockd fence, version ";
 
@@ -78,6 +94,7 @@ pub(crate) fn fence(config: &MysqlConfig, create_account: &str) -> String {
         .replace("{version}", &format!("{VERSION_PREFIX}{VERSION}"))
         .replace("{revision}", &REVISION.to_string())
         .replace("{catalog_name}", CATALOG_NAME)
+        .replace("{role_privileges}", ROLE_PRIVILEGES)
         .replace("{key_types}", KEY_TYPES);
     for_both_servers(&fence).replace("{terminator}", TERMINATOR) + &account
 }

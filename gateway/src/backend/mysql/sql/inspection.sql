@@ -21,7 +21,7 @@ begin
 end
 //
 
--- Lists the accounts that may change a table, or the fence, without firing a trigger.
+-- Lists the accounts and roles that may change a table, or the fence, without firing a trigger.
 create or replace definer = fence_owner@localhost procedure fence.look_at_rights(
     in_schema varchar(64), in_table varchar(64), wanted varchar(400))
   reads sql data sql security definer
@@ -30,6 +30,8 @@ begin
          group_concat(distinct held.privilege_type order by held.privilege_type separator ', ')
     from (
       select u.grantee, '*.*' as scope, u.privilege_type from information_schema.user_privileges u
+      /*M! union all
+      select o.grantee, '*.*', o.privilege_type from ({role_privileges}) o */
       union all
       select s.grantee, concat('`', s.table_schema, '`.*'), s.privilege_type
         from information_schema.schema_privileges s
@@ -59,6 +61,8 @@ begin
           select u.grantee, '*.*' as scope, u.privilege_type, '%' as pattern, null as in_schema,
                  null as in_table
             from information_schema.user_privileges u
+          /*M! union all
+          select o.grantee, '*.*', o.privilege_type, '%', null, null from ({role_privileges}) o */
           union all
           select s.grantee, concat('`', s.table_schema, '`.*'), s.privilege_type, s.table_schema,
                  null, null
