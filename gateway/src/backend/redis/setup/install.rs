@@ -50,7 +50,6 @@ const GATEWAY_RIGHTS: &[&str] = &[
     "+info",
     "+ping",
     "+config|get",
-    "+config|rewrite",
     "+command",
     "+module|list",
 ];
