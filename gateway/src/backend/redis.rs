@@ -205,7 +205,10 @@ impl Backend for Redis {
         // The client's user name and application name are unknown until it logs in.
         let who = Who::new(peer, b"", b"");
         let seen = Client::new(Arc::clone(&gateway.telemetry), who);
-        let filter = Filter::of(&gateway.admin.config);
+        let mut filter = Filter::of(&gateway.admin.config);
+        if locality::is_remote(client.wire_mut(), peer) {
+            filter.passwordless = gateway.server.monitor.passwordless().await;
+        }
         let session = Session::new(gateway, Writer::new(run_id), seen);
         let end = Relay::new(client, server, session, filter, sentinel)
             .run()

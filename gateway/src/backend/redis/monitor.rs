@@ -34,6 +34,7 @@ pub(crate) struct Monitor {
 struct Checked {
     run_id: String,
     at: Instant,
+    passwordless: Vec<String>,
 }
 
 /// The reason why a client is not relayed to the server.
@@ -112,6 +113,12 @@ impl Monitor {
             Some(checked) if checked.run_id == run_id => Ok((stream, run_id)),
             _ => Err(CallError::Unsupported(OTHER_SERVER.into()).into()),
         }
+    }
+
+    /// Returns the users that needed no password at the last check.
+    pub(crate) async fn passwordless(&self) -> Vec<String> {
+        let checked = self.checked.lock().await;
+        Vec::from_iter(checked.iter().flat_map(|it| it.passwordless.clone()))
     }
 
     /// Checks a fence that uses watch keys, before the first client and again while it has a
@@ -218,5 +225,6 @@ fn apply(gateway: &Gateway, report: Report) -> Checked {
     Checked {
         run_id: report.run_id,
         at: Instant::now(),
+        passwordless: report.passwordless,
     }
 }

@@ -28,6 +28,7 @@ use crate::fence::refusal::Refusal;
 use crate::limits::ECHO_PATIENCE;
 use crate::net::buffer::Buffer;
 use crate::net::legs::{Allowed, End, Legs, Silent};
+use crate::net::locality::{UNPROVEN, UNPROVEN_REMEDY};
 use crate::net::stream::Stream;
 use crate::telemetry::{Client, Refused};
 
@@ -121,6 +122,7 @@ impl Relay {
                     self.from_client.rename_script(arguments);
                     Ok(())
                 }
+                Some(Intercepted::Unproven) => Err(self.refuse_unproven().await),
                 Some(Intercepted::Unreadable) => Err(self.refuse_unreadable().await),
                 None => self.advance().await,
             };
@@ -269,6 +271,19 @@ impl Relay {
         });
         let failing = resp::command(&["AUTH", "lockd:refused", "refused"]);
         self.from_client.replace(&failing);
+    }
+
+    /// Ends the connection of a remote client that logs in as a user without a password.
+    async fn refuse_unproven(&mut self) -> End {
+        // The client would take the error for the reply to an earlier command that still lacks one.
+        if self.from_server.has_answered(self.from_client.commands())
+            && self.from_server.buffer.all_sent()
+        {
+            let line = resp::line('-', &format!("DENIED {UNPROVEN}. {UNPROVEN_REMEDY}"));
+            let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.legs.tell_client(&line)).await;
+        }
+        tracing::info!(peer = %self.client().who().peer, reason = UNPROVEN, "a client was refused");
+        End::Dismissed(UNPROVEN.into())
     }
 
     /// Replaces a client's unreadable command with an invalid header, so the server answers the

@@ -149,8 +149,17 @@ pub(crate) fn has_marker(user: &Value, marker: &str) -> bool {
 
 /// Whether the user in a reply to `ACL GETUSER` may log in.
 pub(crate) fn is_enabled(user: &Value) -> bool {
+    has_flag(user, "on")
+}
+
+/// Whether the reply to `ACL GETUSER` describes a user that logs in with any password.
+pub(crate) fn needs_no_password(user: &Value) -> bool {
+    is_enabled(user) && has_flag(user, "nopass")
+}
+
+fn has_flag(user: &Value, name: &str) -> bool {
     let mut flags = user.member("flags").into_iter().flat_map(Value::items);
-    flags.any(|flag| flag.text() == Some("on"))
+    flags.any(|flag| flag.text() == Some(name))
 }
 
 /// Returns the Redis users whose rights `install` restricts.

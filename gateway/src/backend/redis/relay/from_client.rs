@@ -440,10 +440,10 @@ impl Modes {
         if let [name] = words.as_slice() {
             self.note(name);
         }
-        let command = match self.filter.has_own_credentials_inline(line) {
-            true => Some(Intercepted::OwnCredentials),
-            false if self.refuses_inline(line) => Some(Intercepted::Script(0)),
-            false => self.words(&words),
+        let command = match self.filter.refused_inline_login(line) {
+            None if self.refuses_inline(line) => Some(Intercepted::Script(0)),
+            None => self.words(&words),
+            refused => refused,
         };
         match command {
             Some(command) => Look::Stop(Stop {

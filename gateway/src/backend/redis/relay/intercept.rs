@@ -20,6 +20,8 @@ pub(crate) enum Intercepted {
     Tickets(String),
     /// A login as the gateway's own user, which may change every user's rights.
     OwnCredentials,
+    /// A login from another machine as a user that needs no password.
+    Unproven,
     /// A command of a client that takes the gateway for a Sentinel.
     Sentinel(Vec<String>),
     /// A subscription to maintenance notifications, which would send the client to the server.
@@ -34,6 +36,8 @@ pub(crate) enum Intercepted {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Filter {
     own_user: String,
+    /// The users as which this client may not log in, because they need no password.
+    pub(crate) passwordless: Vec<String>,
     /// `SENTINEL` is answered by the gateway.
     is_sentinel: bool,
     /// The gateway also answers [`OF_SENTINEL_CLIENTS`] before a login. Sentinel clients often have
@@ -81,6 +85,9 @@ impl Filter {
 
     /// Classifies a complete command. Returns `None` if it is forwarded to the server unchanged.
     pub(crate) fn intercept(&self, words: &[&[u8]], is_anonymous: bool) -> Option<Intercepted> {
+        if let Some(refused) = self.refused_login(words) {
+            return Some(refused);
+        }
         match words {
             [fence, ticket, tickets @ ..] if is(fence, "fence") && is(ticket, "ticket") => {
                 // Convert the tickets lossily: a ticket with invalid UTF-8 is refused later as
@@ -88,7 +95,6 @@ impl Filter {
                 let tickets = String::from_utf8_lossy(&tickets.join(&b' ')).into_owned();
                 Some(Intercepted::Tickets(tickets))
             }
-            _ if self.has_own_credentials(words) => Some(Intercepted::OwnCredentials),
             [name, ..] if self.is_for_sentinel(name, is_anonymous) => {
                 let text = |word: &&[u8]| String::from_utf8_lossy(word).into_owned();
                 Some(Intercepted::Sentinel(words.iter().map(text).collect()))
@@ -100,20 +106,33 @@ impl Filter {
         }
     }
 
-    /// Whether an inline command, which may contain quotes and escapes, logs in as the gateway.
-    pub(crate) fn has_own_credentials_inline(&self, line: &[u8]) -> bool {
-        let line = unquoted(line);
-        let words: Vec<&[u8]> = line.split(is_space).filter(|w| !w.is_empty()).collect();
-        self.has_own_credentials(&words)
+    /// Classifies an inline command, which may contain quotes and escapes, if it is a login that
+    /// the gateway refuses.
+    pub(crate) fn refused_inline_login(&self, line: &[u8]) -> Option<Intercepted> {
+        let plain = unquoted(line);
+        let mut words: Vec<&[u8]> = plain.split(is_space).filter(|w| !w.is_empty()).collect();
+        // An empty password has vanished with its quotes.
+        if line.windows(2).any(|two| two == b"\"\"" || two == b"''") {
+            words.push(b"");
+        }
+        self.refused_login(&words)
     }
 
-    fn has_own_credentials(&self, words: &[&[u8]]) -> bool {
-        let names_own_user = |three: &[&[u8]]| match three {
-            [auth, user, _password] => is(auth, "auth") && *user == self.own_user.as_bytes(),
-            _ => false,
+    fn refused_login(&self, words: &[&[u8]]) -> Option<Intercepted> {
+        let logs_in_as = |name: &String| {
+            words.windows(3).any(|three| match three {
+                [auth, user, _password] => is(auth, "auth") && *user == name.as_bytes(),
+                _ => false,
+            })
         };
-        words.first().is_some_and(|name| may_authenticate(name))
-            && words.windows(3).any(names_own_user)
+        if !may_authenticate(words.first()?) {
+            None
+        } else if logs_in_as(&self.own_user) {
+            Some(Intercepted::OwnCredentials)
+        } else {
+            let is_unproven = self.passwordless.iter().any(logs_in_as);
+            is_unproven.then_some(Intercepted::Unproven)
+        }
     }
 }
 

@@ -319,6 +319,7 @@ impl Checked<'_> {
                 self.harmless(format!("there is no user {name:?}"), INSTALL);
                 continue;
             }
+            self.record_if_passwordless(name, &rights);
             if profile::has_unlimited_selector(&rights) {
                 let what = format!(
                     "a selector lifts the database limit of the user {name:?}: an ACL selector \
@@ -377,20 +378,22 @@ impl Checked<'_> {
         };
         let names = users.items().iter().filter_map(Value::text);
         let names: Vec<&str> = names.filter(|name| !ours(name)).collect();
-        let Some(key) = self.guarded().into_iter().next() else {
-            return Ok(());
-        };
+        let key = self.guarded().into_iter().next();
         for name in names {
+            let user = self.link.ask(&["ACL", "GETUSER", name]).await?;
+            self.record_if_passwordless(name, &user);
+            let Some(key) = &key else {
+                continue;
+            };
             let ways = [
-                &["SET", &key, "v"][..],
-                &["DEL", &key],
+                &["SET", key, "v"][..],
+                &["DEL", key],
                 &["FLUSHALL"],
                 &["ACL", "SETUSER", "x"],
             ];
             if !self.may_each(name, &words_of(&ways)).await?.contains(&true) {
                 continue;
             }
-            let user = self.link.ask(&["ACL", "GETUSER", name]).await?;
             if !acl::is_enabled(&user) {
                 self.switched_off(name, &user).await?;
             } else if name == "default" {
@@ -403,6 +406,12 @@ impl Checked<'_> {
             }
         }
         Ok(())
+    }
+
+    fn record_if_passwordless(&mut self, name: &str, user: &Value) {
+        if name != "default" && acl::needs_no_password(user) {
+            self.report.passwordless.push(name.to_owned());
+        }
     }
 
     /// Reports the open connections of a disabled user, which keep its rights although it cannot

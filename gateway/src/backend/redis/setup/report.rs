@@ -11,6 +11,8 @@ pub(crate) struct Report {
     pub(crate) findings: Vec<Finding>,
     /// The server's properties that the fence depends on; `None` if the check ended early.
     pub(crate) profile: Option<Profile>,
+    /// The users with `nopass`, except for `default`, which each connection tests for itself.
+    pub(crate) passwordless: Vec<String>,
     /// Whether the check ended at its last finding because the gateway's login or rights were
     /// refused. The report then says nothing about the rights of applications.
     pub(crate) is_inconclusive: bool,
