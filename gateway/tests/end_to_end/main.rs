@@ -21,6 +21,7 @@ mod interleavings;
 mod life_cycle;
 mod lock_service;
 mod long_rollbacks;
+mod mistakes;
 mod monitoring;
 mod mysql;
 mod passwords;
