@@ -154,6 +154,8 @@ impl Lifetime {
             _ if transaction.stage() == Stage::Deferred => {
                 (!self.keeping.is_repeated(command)).then_some(Step::Precede(Own::Begin))
             }
+            // A loss extends to the whole transaction only when the server reports its `BEGIN`.
+            Tickets::Kept if self.loss.is_some() => None,
             Tickets::Kept => {
                 (!transaction.has_begun() && command.is_plain_begin()).then_some(Step::DeferBegin)
             }
