@@ -243,8 +243,9 @@ async fn transaction_tickets_add_to_startup_tickets() {
         let further = local("stock/1", token);
         let script = ["begin", &further, WRITE, restock, "commit", restock];
         assert_eq!(raw.run(&script).await, "ok ok ok ok ok FN002");
-        let none = ["begin", "set local fence.ticket = ''", WRITE, "commit"];
-        assert_eq!(raw.run(&none).await, "ok ok ok ok");
+        let withdraw = "set local fence.ticket = ''";
+        let none = ["begin", &further, withdraw, WRITE, "commit"];
+        assert_eq!(raw.run(&none).await, "ok ok ok ok ok");
         // The successor of the further ticket stops that transaction, and not the connection.
         raw.run(&["begin", &further]).await;
         bed.holder(address, &[("stock/1", token + 1)]).await;

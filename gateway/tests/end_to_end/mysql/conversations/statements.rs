@@ -149,7 +149,7 @@ pub(super) const BEFORE_ANY_TABLE: &[Statement] = &[
     plain("select now() > 0"),
     plain("call idle()").preparable(),
     plain("call missing()").failing(),
-    plain("set @fence_transaction_ticket = null"),
+    plain("set @fence_transaction_ticket = null, @fence_ticket = null"),
     plain("show tables like 'free'"),
 ];
 

@@ -73,7 +73,7 @@ pub(super) async fn assert_no_escape(bed: &MysqlBed, log_in: impl AsyncFn(u64) -
         &[RESET],
         &[SAME_USER],
         &[BARE_USER, RESET],
-        &[&withdraw],
+        &[&other, &withdraw],
         &["begin", &withdraw],
         &["begin", &other],
         &["begin", &other, "commit"],

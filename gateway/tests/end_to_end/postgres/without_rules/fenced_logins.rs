@@ -51,8 +51,12 @@ async fn no_statement_removes_the_locks_of_a_login_or_a_startup_ticket() {
         &[&stale, clear],
         &["set local fence.ticket = 'lk1.nonsense'", "begin", &other],
         &["begin", &other],
-        &["begin", "set local fence.ticket = ''"],
-        &["begin", "select set_config('fence.ticket', '', true)"],
+        &["begin", &other, "set local fence.ticket = ''"],
+        &[
+            "begin",
+            &other,
+            "select set_config('fence.ticket', '', true)",
+        ],
     ];
     let mut token = 10;
     for gateway in &gateways(&bed, &pooler).await {

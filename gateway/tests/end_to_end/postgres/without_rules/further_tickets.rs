@@ -41,7 +41,7 @@ const CASES: [(&str, bool); 20] = [
     ("begin, =a, =b, commit and chain, =c", false),
     ("start-up, begin, =b", true),
     ("start-up, begin, (b)", true),
-    ("start-up, begin, =", true),
+    ("start-up, begin, =b, =", true),
 ];
 
 /// Returns the SQL of a step, with the locks of one round.
