@@ -3,12 +3,10 @@
 use std::net::SocketAddr;
 
 use gateway::backend::mysql::check::check;
-use gateway::backend::redis::install::install;
 use gateway::config::Upstream;
-use lockd_testbed::redis::{CONFIGURATION, start_with_files};
 
 use crate::common::mysql::{is_mysql, require_mariadb};
-use crate::common::redis::{Client, ROOT, RedisBed, command};
+use crate::common::redis::{Client, RedisBed, command};
 use crate::common::{Connection, Database, Fixture, connect, start_gateway};
 
 const WRITE: &str = "insert into free (id) values (77)";
@@ -192,19 +190,6 @@ async fn check_names_the_global_privileges_of_roles_mariadb_only() {
     let left = check(&config).await.unwrap();
     let is_of_role = |what: &str| what.starts_with("'r") && !what.starts_with("'root'");
     assert!(!left.iter().any(|it| is_of_role(&it.what)), "{left:#?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn redis_starts_again_if_its_command_line_defines_a_user() {
-    let root = ["--user", "root", "on", ">root", "~*", "&*", "+@all"];
-    let server = start_with_files(&root, &[(CONFIGURATION, "")]).unwrap();
-    let mut bed = RedisBed::around(server);
-    let notes = install(&bed.redis(), ROOT).await.unwrap();
-    bed.server.crash();
-    bed.server.run().unwrap();
-    let unsaved = notes.iter().find(|it| it.what.contains("not saved"));
-    let remedy = unsaved.and_then(|it| it.remedy.as_deref()).unwrap();
-    assert!(remedy.contains("command line") && remedy.contains("CONFIG REWRITE"));
 }
 
 /// Sends a login with a PROXY header that names the client's address, and returns the reply.

@@ -50,6 +50,7 @@ const GATEWAY_RIGHTS: &[&str] = &[
     "+info",
     "+ping",
     "+config|get",
+    "+config|rewrite",
     "+command",
     "+module|list",
 ];

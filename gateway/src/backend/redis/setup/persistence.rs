@@ -1,9 +1,5 @@
 //! Has a server save its users to a file. They are only in its memory otherwise, so a restart would
 //! undo `install` or `uninstall`.
-//!
-//! Only an `aclfile` is saved. `CONFIG REWRITE` copies all users into the main configuration file,
-//! and the server then refuses to start if its command line or an included file defines one of them
-//! too. No command tells where a user was defined, so that decision is the operator's.
 
 use crate::backend::redis::wire::link::{Link, field};
 use crate::backend::redis::wire::resp::Value;
@@ -47,13 +43,10 @@ impl UserFile {
     pub(crate) fn how_to_save(self) -> &'static str {
         match self {
             UserFile::Acl => "run `ACL SAVE` as an administrator",
-            UserFile::Configuration => {
-                "run `CONFIG REWRITE` as an administrator; first remove any `user` from the \
-                 server's command line and from included files, or the server will not start again"
-            }
+            UserFile::Configuration => "run `CONFIG REWRITE` as an administrator",
             UserFile::None => {
-                "start the server with an `aclfile`, and run `gateway install` again; or run it \
-                 after each start"
+                "start the server with an `aclfile` or a configuration file, and run `gateway \
+                 install` again; or run it after each start"
             }
             UserFile::Unknown => "set `aclfile`, and run `ACL SAVE` as an administrator",
         }
@@ -65,7 +58,7 @@ pub(crate) async fn save(link: &mut Link) -> Result<Saving, CallError> {
     let file = UserFile::find(link).await?;
     let reply = match file {
         UserFile::Acl | UserFile::Unknown => link.try_ask(&["ACL", "SAVE"]).await?,
-        UserFile::Configuration => Value::Error("the server has no `aclfile`".into()),
+        UserFile::Configuration => link.try_ask(&["CONFIG", "REWRITE"]).await?,
         UserFile::None => Value::Error("the server has no file for them".into()),
     };
     let failure = match reply {
@@ -78,8 +71,20 @@ pub(crate) async fn save(link: &mut Link) -> Result<Saving, CallError> {
 impl Saving {
     /// Returns the note for the operator, if anything is left to do.
     pub(crate) fn note(&self) -> Option<Finding> {
-        let reason = self.failure.as_ref()?;
-        let what = format!("the users are not saved ({reason}), so a restart undoes this change");
-        Some(Finding::note(what, Some(self.file.how_to_save().into())))
+        let (what, remedy) = match (&self.failure, self.file) {
+            (Some(reason), file) => (
+                format!("the users are not saved ({reason}), so a restart undoes this change"),
+                file.how_to_save(),
+            ),
+            // The server does not tell where a user was defined.
+            (None, UserFile::Configuration) => (
+                "`CONFIG REWRITE` has saved all users in the server's configuration file, and the \
+                 server does not start if a user is defined twice"
+                    .into(),
+                "remove any `user` from the server's command line and from included files",
+            ),
+            (None, _) => return None,
+        };
+        Some(Finding::note(what, Some(remedy.into())))
     }
 }
