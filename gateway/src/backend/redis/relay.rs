@@ -28,10 +28,10 @@ use crate::fence::refusal::Refusal;
 use crate::limits::ECHO_PATIENCE;
 use crate::net::buffer::Buffer;
 use crate::net::legs::{Allowed, End, Legs, Silent};
-use crate::net::locality::{UNPROVEN, UNPROVEN_REMEDY};
 use crate::net::stream::Stream;
 use crate::telemetry::{Client, Refused};
 
+mod answering;
 mod backlog;
 pub(super) mod from_client;
 pub(super) mod from_server;
@@ -232,67 +232,6 @@ impl Relay {
     fn may_deadlock(&self) -> bool {
         let is_full = self.from_client.will_stop() && !self.from_client.buffer.has_room();
         is_full && !self.from_server.buffer.all_sent() && self.from_server.has_served()
-    }
-
-    /// Answers a Sentinel client's command, once the client has the replies to its earlier ones.
-    async fn answer_as_sentinel(&mut self, words: &[String]) -> Result<(), End> {
-        let earlier_replies = async {
-            while !self.from_server.has_answered(self.from_client.commands()) {
-                self.from_server.scan();
-                match self.from_server.stopped() {
-                    Some(_) => self.advance().await?,
-                    None => poll_fn(|cx| self.poll_relay(cx)).await?,
-                }
-            }
-            Ok(())
-        };
-        let answered = tokio::time::timeout(EARLIER_REPLIES_WAIT, earlier_replies).await;
-        answered.unwrap_or_else(|_| {
-            Err(End::Dismissed(
-                "a SENTINEL command was sent while an earlier command was still blocked; send it \
-                 on a connection of its own"
-                    .into(),
-            ))
-        })?;
-        self.from_client.take_out();
-        let is_resp3 = self.from_server.is_resp3();
-        let reply = self.sentinel.as_mut().map(|it| it.answer(words, is_resp3));
-        self.legs.tell_client(&reply.unwrap_or_default()).await
-    }
-
-    /// Replaces a client's login as the gateway's user with one that must fail, so the server
-    /// refuses it in order with the other replies.
-    fn refuse_own_credentials(&mut self) {
-        self.client().refused_by_server(Refused {
-            code: "WRONGPASS",
-            resource: "",
-            lock: "",
-            text: "the gateway's own user cannot log in through the gateway",
-        });
-        let failing = resp::command(&["AUTH", "lockd:refused", "refused"]);
-        self.from_client.replace(&failing);
-    }
-
-    /// Ends the connection of a remote client that logs in as a user without a password.
-    async fn refuse_unproven(&mut self) -> End {
-        // The client would take the error for the reply to an earlier command that still lacks one.
-        if self.from_server.has_answered(self.from_client.commands())
-            && self.from_server.buffer.all_sent()
-        {
-            let line = resp::line('-', &format!("DENIED {UNPROVEN}. {UNPROVEN_REMEDY}"));
-            let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.legs.tell_client(&line)).await;
-        }
-        tracing::info!(peer = %self.client().who().peer, reason = UNPROVEN, "a client was refused");
-        End::Dismissed(UNPROVEN.into())
-    }
-
-    /// Replaces a client's unreadable command with an invalid header, so the server answers the
-    /// earlier commands, reports a protocol error and closes the connection.
-    async fn refuse_unreadable(&mut self) -> End {
-        if self.legs.tell_server(b"*invalid\r\n").await.is_ok() {
-            let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.drain_server()).await;
-        }
-        End::Dismissed("the client's login or refused script is too long or malformed".into())
     }
 
     /// Handles `FENCE TICKET`. All earlier commands have been sent to the server.
@@ -599,9 +538,6 @@ const UNFIT: Refusal = Refusal::Misplaced(
     "the connection was not logged in, or was in subscribe mode; log in or unsubscribe, and send \
      FENCE TICKET again",
 );
-
-/// How long a `SENTINEL` command waits for the replies to the commands before it.
-const EARLIER_REPLIES_WAIT: Duration = Duration::from_secs(30);
 
 /// How long a client may take to read the remaining replies after the server has closed.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(2);
