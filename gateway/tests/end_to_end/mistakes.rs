@@ -6,7 +6,7 @@ use gateway::backend::mysql::check::check;
 use gateway::config::Upstream;
 
 use crate::common::mysql::{is_mysql, require_mariadb};
-use crate::common::redis::{Client, RedisBed, command};
+use crate::common::redis::{Client, command};
 use crate::common::{Connection, Database, Fixture, connect, start_gateway};
 
 const WRITE: &str = "insert into free (id) values (77)";

@@ -1,8 +1,5 @@
 //! Presents tickets that are given as text, such as those of a real lock service.
 
-use lockd_testbed::fenced::connect_postgres;
-use tokio_postgres::Client;
-
 use super::{Connection, Database, Failure};
 
 /// A connection that writes under the last ticket that it was given. Refusals are returned as their
@@ -47,9 +44,4 @@ pub fn present_in_query(kind: Database, ticket: &str) -> String {
         Database::Postgres => format!("select set_config('fence.ticket', '{ticket}', true)"),
         _ => kind.present(ticket),
     }
-}
-
-/// Connects to PostgreSQL with a start-up ticket.
-pub async fn connect_to_postgres(url: &str, ticket: &str) -> Result<Client, tokio_postgres::Error> {
-    connect_postgres(url, Some(ticket)).await
 }
