@@ -69,7 +69,12 @@ async fn a_login_outwaits_a_terminated_backend() {
         let idle = "select wait_event from pg_stat_activity where usename = 'app'";
         until(async || fixture.sql(idle).await == ["ClientRead"]).await;
         kill_process(stuck.0, Signal::STOP).unwrap();
-        (stuck, old)
+        // The client stays connected, so that only the gateway can end this backend.
+        tokio::spawn(async move {
+            let _open = old;
+            std::future::pending::<()>().await;
+        });
+        stuck
     };
     Box::pin(outwait(&fixture, stick)).await;
 }

@@ -220,8 +220,7 @@ async fn redis_holders_are_served_after_a_rule_reload() {
     let other = bed.gateway().await;
     bed.holder(other.address, &[("stock/1", 1)]).await;
     let gateway = Watched::start(bed.settings()).await;
-    let rule = "guard = [{ keys = 'invoice:*', lock = 'invoices/%' }]";
-    let settings = bed.settings().with(rule);
+    let settings = bed.settings_with_invoices();
     let (code, said) = run_gateway(
         &["install", "--admin", ROOT.unwrap()],
         &settings.write(&bed.dir),

@@ -144,7 +144,7 @@ impl Connection {
     /// Runs commands under tickets: in SQL as one transaction, which an error rolls back.
     ///
     /// # Errors
-    /// The first command's that fails.
+    /// The error of the first command that fails.
     pub async fn transact(&mut self, tickets: &str, commands: &[&str]) -> Result<(), Failure> {
         let present = self.database().present(tickets);
         let is_sql = self.database() != Database::Redis;
@@ -214,6 +214,7 @@ pub async fn connect_postgres(
 ) -> Result<Client, tokio_postgres::Error> {
     let mut config: Config = url.parse()?;
     if let Some(tickets) = tickets {
+        // A ticket needs no escaping: it is base64url, or names a lock whose name has no spaces.
         let given = config.get_options().unwrap_or_default();
         let options = format!("{given} -c fence.ticket={tickets}");
         config.options(options.trim_start());
