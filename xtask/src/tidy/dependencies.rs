@@ -99,7 +99,12 @@ const ALLOWED: &[Allowed] = &[
     },
     allowed(
         "lockd-features",
-        &["lockd-client", "lockd-runtime", "lockd-session"],
+        &[
+            "lockd-client",
+            "lockd-runtime",
+            "lockd-session",
+            "lockd-testbed",
+        ],
     ),
     allowed("lockd-models", &["paxos"]),
     allowed("lockd-testbed", &["lockd-client", "lockd-server"]),
