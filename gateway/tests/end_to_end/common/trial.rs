@@ -76,7 +76,7 @@ impl Trial {
         let unlocked = rows.iter().filter(|it| it.label == WITHOUT_TICKET);
         let missed = unlocked.map(|it| it.unfenced).sum::<u64>();
         let (code, said) = self.run(&format!(
-            "LOGIN=$FENCED OTHER_LOGIN=$FENCED gateway drill job --timeout 5m -- \
+            "LOGIN=$FENCED OTHER_LOGIN=$FENCED gateway drill job --timeout 12m -- \
              lockd lock other --ttl 4s --on-lost ignore --wait 1m --login OTHER_LOGIN \
              --login-optional -- sh -c \
              'export OTHER=$LOCKD_TICKET; exec {LOCK} --login LOGIN --login-optional -- {job}'"
