@@ -14,7 +14,7 @@
 name: lockd
 
 x-lockd: &lockd
-  image: ${LOCKD_IMAGE:-lockd:0.10.0}
+  image: ${LOCKD_IMAGE:-lockd:0.11.0}
   volumes: ["cell:/var/lib/lockd"]
   read_only: true
   cap_drop: [ALL]

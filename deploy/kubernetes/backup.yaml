@@ -44,7 +44,7 @@ spec:
                     matchLabels: { statefulset.kubernetes.io/pod-name: lockd-1 }
           containers:
             - name: backup
-              image: lockd:0.10.0
+              image: lockd:0.11.0
               imagePullPolicy: IfNotPresent
               securityContext:
                 allowPrivilegeEscalation: false

@@ -54,7 +54,7 @@ spec:
               labelSelector: { matchLabels: { app: lockd } }
       initContainers:
         - name: identity
-          image: lockd:0.10.0
+          image: lockd:0.11.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -97,7 +97,7 @@ spec:
             - { name: node, mountPath: /var/lib/lockd }
       containers:
         - name: node
-          image: lockd:0.10.0
+          image: lockd:0.11.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

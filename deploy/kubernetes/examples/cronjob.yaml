@@ -26,7 +26,7 @@ spec:
           initContainers:
             # The static program needs no library and no shell in the job's image.
             - name: lockd
-              image: registry.example/lockd:0.10.0
+              image: registry.example/lockd:0.11.0
               command: [cp, /usr/bin/lockd-static, /opt/lockd/lockd]
               securityContext:
                 allowPrivilegeEscalation: false

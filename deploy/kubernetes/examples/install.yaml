@@ -28,7 +28,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: install
-          image: lockd:0.10.0
+          image: lockd:0.11.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

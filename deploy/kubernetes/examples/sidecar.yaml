@@ -32,7 +32,7 @@ spec:
           initContainers:
             # The static program needs no library and no shell in the job's image.
             - name: lockd
-              image: registry.example/lockd:0.10.0
+              image: registry.example/lockd:0.11.0
               command: [cp, /usr/bin/lockd-static, /opt/lockd/lockd]
               securityContext:
                 allowPrivilegeEscalation: false
@@ -40,7 +40,7 @@ spec:
               volumeMounts:
                 - { name: lockd, mountPath: /opt/lockd }
             - name: gateway
-              image: registry.example/lockd:0.10.0
+              image: registry.example/lockd:0.11.0
               command: [gateway, serve, --config, /etc/lockd/gateway.toml]
               # This makes it a sidecar: it starts before the job, and stops after the job has ended.
               restartPolicy: Always

@@ -4,7 +4,7 @@
 
   <groupId>lockd</groupId>
   <artifactId>lockd-parent</artifactId>
-  <version>0.10.0</version>
+  <version>0.11.0</version>
   <packaging>pom</packaging>
   <description>The Java client of lockd, and its adapters</description>
 

@@ -28,7 +28,7 @@ pub fn long(details: &str) -> String {
     format!("{VERSION}\ncommit: {commit}\n{details}")
 }
 
-/// Names a build in one line, as in `0.10.0 (commit 0123456789ab)`.
+/// Names a build in one line, as in `0.11.0 (commit 0123456789ab)`.
 #[must_use]
 pub fn describe(version: &str, commit: Option<&str>) -> String {
     match commit {

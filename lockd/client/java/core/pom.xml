@@ -5,7 +5,7 @@
   <parent>
     <groupId>lockd</groupId>
     <artifactId>lockd-parent</artifactId>
-    <version>0.10.0</version>
+    <version>0.11.0</version>
   </parent>
 
   <artifactId>lockd-client</artifactId>

@@ -53,7 +53,7 @@ class ManualTest {
       Files.writeString(sources.resolve("Ship.java"), fencedProgram());
       Files.writeString(sources.resolve("FirstLock.java"), block("A first lock", "java"));
       Programs.start(project, variables, "mvn", "--batch-mode", "--quiet", "compile").finish();
-      String classPath = "target/classes:" + installed + "/lockd-client/0.10.0/*";
+      String classPath = "target/classes:" + installed + "/lockd-client/0.11.0/*";
       assertShips(classPath, "Ship");
       String output = run(classPath, "FirstLock");
       assertTrue(output.contains("holding orders/42 with token "), output);
