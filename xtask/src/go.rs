@@ -9,9 +9,8 @@ use crate::Failure;
 use crate::step::Variables;
 use crate::workshop::Workshop;
 
-/// The oldest Go release that staticcheck supports. The client itself builds with the release in
-/// its `go.mod`.
-const VERSION_MIN: [u32; 2] = [1, 26];
+/// The Go release that the `go.mod` files require.
+const VERSION_MIN: [u32; 2] = [1, 27];
 
 const STATICCHECK: &str = "honnef.co/go/tools/cmd/staticcheck@v0.8.2";
 

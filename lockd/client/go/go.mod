@@ -1,3 +1,3 @@
 module lockd.invalid/lockd
 
-go 1.24
+go 1.27.0
