@@ -1,7 +1,5 @@
 """A mail queue. Requests fill it without a lock, and one job at a time drains it."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

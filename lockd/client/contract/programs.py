@@ -3,8 +3,6 @@
 A line is `seed | steps`; README.md explains the steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 

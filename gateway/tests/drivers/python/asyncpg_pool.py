@@ -24,7 +24,7 @@ async def main():
         try:
             await conn.fetch("SELECT pg_sleep(60)", timeout=0.2)
             raise AssertionError("no timeout")
-        except asyncio.TimeoutError:
+        except TimeoutError:
             pass
     async with pool.acquire() as conn:
         # The pool has sent RESET ALL, which leaves a start-up ticket in place.

@@ -1,7 +1,5 @@
 """A cell of three nodes for all tests, clients of it, and databases behind gateways."""
 
-from __future__ import annotations
-
 import functools
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An interpreter for the programs that `lockd/client/contract/README.md` describes."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The steps of the contract's programs in each SQL library."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

@@ -1,7 +1,5 @@
 """Databases of the tests' own on loopback, each behind a gateway with orders under guard."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A Django site that says `without_locks` nowhere. Arguments: a scenario, and the database."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import json

@@ -1,7 +1,5 @@
 """A program under gevent or eventlet, for `test_green.py`."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 import warnings

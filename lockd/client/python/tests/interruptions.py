@@ -1,7 +1,5 @@
 """Interrupts a statement at a chosen moment, as a signal's handler or a cancellation would."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -6,8 +6,6 @@ The interface is async so that one scenario serves all libraries. For a synchron
 coroutines never suspend, and each runs in a thread of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The tables of the tests' shop, and fixtures that several files of tests import."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -5,8 +5,6 @@ The argument is the gateway's URL. The first line of output lists the drivers. E
 SIDE is `plain`, or the number of locks under which the wrapped pool runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

@@ -3,8 +3,6 @@
 As in `testing/servers/src/ports.rs`, a process claims a block with a UDP socket on its first port.
 """
 
-from __future__ import annotations
-
 import atexit
 import random
 import socket

@@ -1,7 +1,5 @@
 """Finds the programs of this repository that the tests start."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

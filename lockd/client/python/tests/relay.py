@@ -4,8 +4,6 @@ PostgreSQL may terminate a session just after it has answered a command, and a p
 error of its own to the server's. So a session ends with two fatal errors.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import socketserver

@@ -3,8 +3,6 @@
 It runs in its own process, because Sentry's integrations cannot be removed from the libraries.
 """
 
-from __future__ import annotations
-
 import contextvars
 import json
 from contextlib import suppress
@@ -44,7 +42,7 @@ async def scenario(library: Any, client: lockd.Client, order: int) -> None:
                 with sentry_sdk.start_span(name="job"), lock.lend():
                     async with block() as handle:
                         await library.execute(handle, library.insert(order, 1))
-            except lockd.LockLost:  # noqa: PERF203
+            except lockd.LockLost:
                 sentry_sdk.capture_exception()
 
     with unaware():

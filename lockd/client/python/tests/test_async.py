@@ -1,7 +1,5 @@
 """The same locks in tasks of asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 
@@ -35,7 +33,7 @@ def test_tasks_take_turns(client: lockd.Client) -> None:
 def test_a_task_that_is_cancelled_leaves_the_queue(client: lockd.Client) -> None:
     async def main() -> None:
         async with client.lock("queue"):
-            with pytest.raises(asyncio.TimeoutError):
+            with pytest.raises(TimeoutError):
                 await asyncio.wait_for(client.lock("queue"), 0.1)
         lock = await client.lock("queue", wait=0)
         await lock.arelease()

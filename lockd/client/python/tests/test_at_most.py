@@ -1,7 +1,5 @@
 """`at_most`, which gives up the lock of a holder that hangs."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import subprocess

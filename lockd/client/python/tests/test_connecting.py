@@ -1,7 +1,5 @@
 """The first callers of a client, which share one attempt to connect."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 `CONTRACT_FIRST` and `CONTRACT_PROGRAMS` choose the seeds, which are dealt out among the libraries.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -79,9 +77,9 @@ def test_each_scenario_has_the_result_in_the_table(
         [row[2] for row in rows],
     )
     wrong = []
-    for (name, _, _, *expected), result in zip(rows, found):
+    for (name, _, _, *expected), result in zip(rows, found, strict=True):
         lists = [",".join(map(str, it)) or "-" for it in (result.records, result.rows)]
-        pairs = zip([result.ending, *lists], expected)
+        pairs = zip([result.ending, *lists], expected, strict=True)
         if not all(wanted == "*" or value in wanted.split("/") for value, wanted in pairs):
             wrong.append(f"{name}: expected {expected}, found {result}")
     assert found
@@ -98,7 +96,7 @@ def test_random_programs_have_the_same_results_as_without_lockd(
     fenced = results(
         kind(server.port), lambda it: FencedRun(it, administrator, cell, client), programs
     )
-    different = [it for it in zip(lines, direct, fenced) if it[1] != it[2]]
+    different = [it for it in zip(lines, direct, fenced, strict=True) if it[1] != it[2]]
     wrong = [
         f"seed {seed}: {program}\n  directly: {without}\n  fenced: {under}"
         for (seed, program), without, under in different

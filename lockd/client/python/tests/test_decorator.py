@@ -1,7 +1,5 @@
 """A lock's decorator above other decorators, and the names that it fills in."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import datetime
@@ -100,7 +98,7 @@ class Account:
     id: int = 7
 
 
-class Region(str, enum.Enum):
+class Region(str, enum.Enum):  # noqa: UP042 (unlike a `StrEnum`, its text is not its value)
     EU = "eu"
 
 

@@ -1,7 +1,5 @@
 """Elections: one leads, the others know which."""
 
-from __future__ import annotations
-
 import asyncio
 
 import lockd

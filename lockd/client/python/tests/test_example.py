@@ -1,7 +1,5 @@
 """Runs the application in `examples/python` with a paused holder."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from pathlib import Path

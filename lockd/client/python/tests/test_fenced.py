@@ -1,7 +1,5 @@
 """The behaviour of `lock.fenced` that is the same for asyncpg and redis-py."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The transaction of `lock.fenced` in asyncpg, and its outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from contextlib import asynccontextmanager, nullcontext, suppress

@@ -1,7 +1,5 @@
 """The client that `lock.fenced` yields for Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading
@@ -227,9 +225,9 @@ def test_a_wait_for_a_connection_of_the_block_is_limited(
 def test_an_inner_lock_is_released_at_once(client: lockd.Client, shared: redis.Redis) -> None:
     with client.lock("orders/all") as outer, outer.fenced(shared) as bound:
         # Use more locks than the 16 tickets that a connection can carry.
-        for order in range(20):
-            with client.lock(f"orders/{order}") as inner, inner.fenced(bound) as both:
-                assert both.set("order:all", order)
+        for number in range(20):
+            with client.lock(f"orders/{number}") as inner, inner.fenced(bound) as both:
+                assert both.set("order:all", number)
             assert client.who(inner.name) is None
         assert bound.set("order:all", "shipped")
 

@@ -1,7 +1,5 @@
 """The round trips between the client and the gateway for one fenced write."""
 
-from __future__ import annotations
-
 import re
 import threading
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Programs whose threads are greenlets of gevent or eventlet."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from subprocess import PIPE, Popen

@@ -4,8 +4,6 @@ A Python or TOML block is appended to the file in its first line, and a shell bl
 block lists lines that the shell block before it must print, in that order; `..` matches any text.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -97,7 +95,7 @@ def tutorial(*, on_mariadb: bool) -> tuple[str, str]:
         replaced = [it for it in SHELL_BLOCK.findall(text) if re.search("psql|--postgres", it)]
         replacements = SHELL_BLOCK.findall(appendix)
         assert len(replaced) == len(replacements)
-        for old, new in zip(replaced, replacements):
+        for old, new in zip(replaced, replacements, strict=True):
             text = text.replace(old, new)
         text = text.replace("--login DATABASE_URL", "--login DB_USER")
     steps, cleaning = text.split("## 6. Clean up")
@@ -185,7 +183,7 @@ def follow(guide: str, directory: Path, *programs: Path) -> None:
     outputs = run(script, directory, *programs).split(SEPARATOR)[1:]
     assert len(outputs) == len(expected)
     assert any(expected)
-    for lines, output in zip(expected, outputs):
+    for lines, output in zip(expected, outputs, strict=True):
         assert_printed(lines, output)
 
 

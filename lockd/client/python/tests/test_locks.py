@@ -1,7 +1,5 @@
 """The kinds of locks, and the exceptions that are raised when a lock is not available."""
 
-from __future__ import annotations
-
 import contextvars
 import gc
 import os

@@ -1,7 +1,5 @@
 """`lock.login` returns the strings of the shared vectors, whose connections a gateway fences."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import TYPE_CHECKING
 
@@ -48,7 +46,7 @@ def test_each_vector_has_its_login(lockd_cell: lockd.testing.Cell, group: str) -
     described, *lines = (it for it in group.split("\n") if it and not it.startswith("#"))
     lock = acquire(lockd_cell.client(), described)
     assert lines
-    for given, result in zip(lines[::2], lines[1::2]):
+    for given, result in zip(lines[::2], lines[1::2], strict=True):
         value, (word, _, expected) = given.partition(" ")[2], result.partition(" ")
         if word == "login":
             assert lock.login(value) == expected

@@ -1,7 +1,5 @@
 """How a program is notified that it has lost its lock."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from queue import Queue

@@ -1,7 +1,5 @@
 """Habits from other lock libraries, wrong options, and unusual processes."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -4,8 +4,6 @@
 figures.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random
@@ -95,7 +93,7 @@ class Run:
         stale = sum(
             0 < token < highest
             for log in logs
-            for token, highest in zip(log, itertools.accumulate(log, max))
+            for token, highest in zip(log, itertools.accumulate(log, max), strict=True)
         )
         figures = ", ".join(f"{self.count(event)} {event}" for event in self.events)
         print(

@@ -1,7 +1,5 @@
 """Threads, signals, forks and the end of a program."""
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import multiprocessing.util

@@ -1,7 +1,5 @@
 """The manual's recipes for shells and Python, and the examples of its page on Python."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

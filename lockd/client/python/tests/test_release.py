@@ -1,7 +1,5 @@
 """A release that does not wait for the cell's confirmation."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Services with the manual's recipes serve their unlocked requests beside locked ones."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The classifier of statements agrees with the table that all clients share."""
 
-from __future__ import annotations
-
 import pytest
 from test_contract import CONTRACT
 
@@ -50,7 +48,10 @@ def test_each_text_has_the_effects_in_the_table(dialect: Dialect, names: list[st
     for effects, text in rows_for(*names):
         kinds, expected = dialect.kinds(text), [KINDS[dialect][it] for it in effects.split(",")]
         assert len(kinds) == len(expected), (text, kinds)
-        assert all(kind in allowed for kind, allowed in zip(kinds, expected)), (text, kinds)
+        assert all(kind in allowed for kind, allowed in zip(kinds, expected, strict=True)), (
+            text,
+            kinds,
+        )
         assert dialect.first_kind(text) is kinds[0]
 
 

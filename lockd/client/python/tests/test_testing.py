@@ -1,7 +1,5 @@
 """`lockd.testing`, and with its help the decorator and `who`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import subprocess

@@ -1,7 +1,5 @@
 """The lowest supported version of each library."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

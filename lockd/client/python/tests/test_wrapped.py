@@ -1,7 +1,5 @@
 """Wrapped pools in each library. The guard on `writes` reveals a missing ticket."""
 
-from __future__ import annotations
-
 import contextvars
 import json
 import logging

@@ -1,7 +1,5 @@
 """Which code runs under a lock, on SQLite with the test cell."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

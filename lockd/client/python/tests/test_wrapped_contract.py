@@ -1,7 +1,5 @@
 """The shared scenarios and random programs for wrapped pools, on a table without a guard rule."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import subprocess
@@ -229,7 +227,7 @@ def runs(library: Any, kind: type[PoolRun], programs: list[str], *arguments: Any
     found = [kind(library, *arguments) for _ in programs]
 
     async def scenario() -> None:
-        for run, program in zip(found, programs):
+        for run, program in zip(found, programs, strict=True):
             await run.run(program)
 
     library.run(scenario())
@@ -245,9 +243,9 @@ def test_each_scenario_has_the_result_in_the_table(
     rows = [row for row in rows if row[1] in ("both", server.kind)]
     programs = [row[2] for row in rows]
     found = runs(kind(server.port), WrappedRun, programs, administrator, cell, client, server)
-    for (name, _, _, *expected), run in zip(rows, found):
+    for (name, _, _, *expected), run in zip(rows, found, strict=True):
         lists = [",".join(map(str, it)) or "-" for it in (run.result.records, run.result.rows)]
-        for value, wanted in zip([run.result.ending, *lists], expected):
+        for value, wanted in zip([run.result.ending, *lists], expected, strict=True):
             assert wanted == "*" or value in wanted.split("/"), f"{name}: {run.result}"
 
 
@@ -260,7 +258,7 @@ def test_random_programs_commit_nothing_after_the_successor(
     programs = [it for _, it in table(subprocess.check_output(command, text=True))]
     bare = runs(kind(server.direct, is_wrapped=False), PoolRun, programs, administrator)
     under = runs(kind(server.port), WrappedRun, programs, administrator, cell, client, server)
-    for program, direct, wrapped in zip(programs, bare, under):
+    for program, direct, wrapped in zip(programs, bare, under, strict=True):
         result = wrapped.result
         story = f"{program}\n  directly: {direct.result}\n  wrapped: {result}"
         assert wrapped.note == direct.note, story

@@ -1,7 +1,5 @@
 """Each way to send SQL below a wrapped pool is fenced or refused."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import io

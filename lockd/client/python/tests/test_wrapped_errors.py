@@ -1,7 +1,5 @@
 """The errors of wrapped pools after a loss, and the objects that `fenced` leaves to those pools."""
 
-from __future__ import annotations
-
 import pickle
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Whatever interrupts an autocommit statement, the connection's next write commits."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from contextlib import closing, suppress

@@ -3,8 +3,6 @@
 The table `writes` is guarded, so each stored row had a ticket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import asynccontextmanager, closing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """A small server stores the same rows with lockd as without it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The statements that need autocommit, and the end of a connection's session after a loss."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing, nullcontext
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 The tests count the calls of lockd's functions, because times depend on the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

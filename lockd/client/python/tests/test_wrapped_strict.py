@@ -1,7 +1,5 @@
 """A wrapped pool runs a statement only under a lock or in `without_locks`, on a test cell."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from concurrent.futures import ThreadPoolExecutor

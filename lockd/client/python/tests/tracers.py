@@ -1,7 +1,5 @@
 """Runs code under the default instrumentation of OpenTelemetry, and looks for tickets in it."""
 
-from __future__ import annotations
-
 import traceback
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING

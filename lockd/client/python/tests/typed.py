@@ -1,12 +1,11 @@
 """The types that `fenced` yields. mypy checks this file, and nothing runs it."""
 
-from __future__ import annotations
+from typing import assert_type
 
 import asyncpg
 import redis
 import redis.asyncio
 import sqlalchemy
-from typing_extensions import assert_type
 
 import lockd
 

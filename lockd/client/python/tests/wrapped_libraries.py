@@ -1,7 +1,5 @@
 """Each library that has a wrapper. `statement` yields a connection in autocommit mode."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 

@@ -1,12 +1,12 @@
 """How locks are acquired: by `with` or `async with`, by `acquire()` or `await`, or by decorator."""
 
-from __future__ import annotations
-
 import threading
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
+from lockd import _lockd
 from lockd._context import Binding
 from lockd._decorator import decorate, fill_name
 from lockd._errors import Error, widen_outcome
@@ -15,14 +15,7 @@ from lockd._hold import Hold, check_not_deferred, release_kept_for_tests, take_d
 from lockd._lock import Lock
 from lockd._refusals import is_stale, lock_lost_and_driver_error, may_be_fence
 from lockd._waiting import current_actor, wait, wait_async
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Mapping
-
-    from lockd import _lockd
-    from lockd._sessions import Sessions
-
-T = TypeVar("T")
+lazy from lockd._sessions import Sessions
 
 
 class Wanted(NamedTuple):
@@ -89,7 +82,7 @@ class Acquisition(Fencing):
             "call `fenced` on the lock that `acquire()` returned"
         )
 
-    def __call__(self, function: Callable[..., T]) -> Callable[..., T]:
+    def __call__[T](self, function: Callable[..., T]) -> Callable[..., T]:
         """Decorate a function or coroutine function, so that each call holds the lock.
 
         `{order}` in a name stands for the argument `order`. A parameter called `lock` receives the

@@ -1,23 +1,16 @@
 """The locks that have joined a wrapped connection's transaction, and stay held until it ends."""
 
-from __future__ import annotations
-
 import asyncio
+import threading
+from collections.abc import Iterable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from lockd._context import Ending, bound, in_force, is_covered_by, is_unlocked_allowed
-from lockd._errors import NoLock, Outcome, lock_lost
-from lockd._hold import first_reason, release_all
+from lockd._errors import LockLost, NoLock, Outcome, lock_lost
+from lockd._hold import Hold, first_reason, release_all
 from lockd._waiting import current_actor
-
-if TYPE_CHECKING:
-    import threading
-    from collections.abc import Iterable
-
-    from lockd._errors import LockLost
-    from lockd._hold import Hold
 
 _LOSS = attrgetter("lost.reason")
 
@@ -76,7 +69,7 @@ class Joined:
         return None
 
     def is_callers(self) -> bool:
-        # A child task that has ended, such as that of `wait_for`, has worked for its parent.
+        # A child task that has ended, such as one of `gather`, has worked for its parent.
         actor = self._actor
         return actor is current_actor() or (isinstance(actor, asyncio.Task) and actor.done())
 

@@ -1,27 +1,18 @@
 """The client, and the kinds of locks that it offers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+import os
+from collections.abc import Iterable
+from typing import Self, Unpack
 
 from lockd import _lockd
 from lockd._acquisition import Acquisition, Wanted
 from lockd._election import Election
 from lockd._errors import InvalidArgument
 from lockd._hold import release_kept_for_tests
-from lockd._options import check_options, check_settings, count
+from lockd._options import Options, Settings, check_options, check_settings, count
 from lockd._sessions import Sessions
 from lockd._waiting import wait, wait_async
-from lockd._who import who
-
-if TYPE_CHECKING:
-    import os
-    from collections.abc import Iterable
-
-    from typing_extensions import Self, Unpack
-
-    from lockd._options import Options, Settings
-    from lockd._who import Who
+from lockd._who import Who, who
 
 
 class Client:

@@ -4,26 +4,19 @@ A context has locks, the mark of `without_locks`, or nothing. A lock's binding s
 of a context after its block has ended, so that the work which outlives the block is refused.
 """
 
-from __future__ import annotations
-
 import enum
 import mmap
 import weakref
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 from lockd._decorator import run_within
 from lockd._errors import LockLost
 from lockd._waiting import current_actor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from lockd._hold import Hold
-
-F = TypeVar("F", bound="Callable[..., Any]")
+lazy from lockd._hold import Hold
 
 _BOUND: ContextVar[tuple[Binding, ...]] = ContextVar("lockd_locks", default=())
 _IS_MARKED: ContextVar[bool] = ContextVar("lockd_without_locks", default=False)
@@ -258,7 +251,7 @@ def unbinding(hold: Hold) -> Iterator[None]:
 @overload
 def without_locks() -> _Unbound: ...
 @overload
-def without_locks(function: F) -> F: ...
+def without_locks[F: Callable[..., Any]](function: F) -> F: ...
 def without_locks(function: Any = None) -> Any:
     """Allow work without a lock, in a `with` block or in each call of the returned function.
 
@@ -269,7 +262,7 @@ def without_locks(function: Any = None) -> Any:
 
 
 class _Unbound:
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         return cast("F", run_within(function, _Unbound))
 
     def __enter__(self) -> None:

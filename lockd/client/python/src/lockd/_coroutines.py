@@ -3,18 +3,12 @@
 For a synchronous library the coroutine never suspends, so `run` needs no event loop.
 """
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING, Any, TypeVar
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-T = TypeVar("T")
+from collections.abc import Coroutine
+from typing import Any
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that calls a synchronous library."""
     try:
         coroutine.send(None)

@@ -1,22 +1,25 @@
 """Runs each call of a function under a lock."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import functools
 import inspect
 import re
 import string
-from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterator
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Protocol, cast
 
 from lockd._errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
 
 # A decorated function's parameter of this name receives the held lock.
 LOCK = "lock"
@@ -108,8 +111,7 @@ class _NameFormatter(string.Formatter):
         field, kind = self._fields.pop(), type(value)
         if _has_text_of(kind, object):
             problem, better = "may contain an address or changing fields", f"{field}.id"
-        # Before Python 3.11, an `IntEnum` gets its number through the methods of `Enum`.
-        elif _has_text_of(kind, enum.Enum) and not issubclass(kind, (enum.IntEnum, enum.IntFlag)):
+        elif _has_text_of(kind, enum.Enum):
             problem, better = "can differ from its value's", f"{field}.value"
         else:
             return super().format_field(value, format_spec)

@@ -4,14 +4,9 @@ A `TestCase` is one transaction, which the gateway would end when it admits the 
 So the grant stays until its ticket is rolled back, and an equal acquisition receives it again.
 """
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-from lockd._hold import release_all
-
-if TYPE_CHECKING:
-    from lockd._hold import Hold
+from lockd._hold import Hold, release_all
 
 
 class KeptGrants:

@@ -1,20 +1,12 @@
 """Leader election: a lock whose holder leads, with metadata that says where it is."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import AsyncIterator, Iterator
+from typing import NamedTuple, Unpack
 
 from lockd._acquisition import Acquisition, Wanted
-from lockd._options import check_options
+from lockd._options import Options, check_options
 from lockd._waiting import wait, wait_async
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
-
-    from typing_extensions import Unpack
-
-    from lockd._options import Options
-    from lockd._sessions import Sessions
+lazy from lockd._sessions import Sessions
 
 
 class Leader(NamedTuple):

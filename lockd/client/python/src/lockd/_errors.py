@@ -1,7 +1,5 @@
 """A class for each kind of error, and some for specific errors that programs catch."""
 
-from __future__ import annotations
-
 import enum
 
 

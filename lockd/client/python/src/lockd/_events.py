@@ -7,8 +7,6 @@ Under gevent and eventlet, the client's callers run the handlers instead. A wait
 keep the program alive, and a real thread must not run handlers whose locks are green.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """Releases all locks when the program ends, but not under a thread that is still working."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import sys

@@ -1,17 +1,12 @@
 """`lockd.fence(engine)`, which imports SQLAlchemy only when it is called."""
 
-from __future__ import annotations
-
 from importlib import import_module
-from typing import TypeVar
 
 from lockd._libraries import package_of
 from lockd._options import flag
 
-T = TypeVar("T")
 
-
-def fence(engine: T, *, strict: bool = True) -> T:
+def fence[T](engine: T, *, strict: bool = True) -> T:
     """Make each transaction of a SQLAlchemy engine present the tickets of its caller's locks.
 
     Changes the engine, and returns it. The engine must connect to a gateway. It refuses a statement

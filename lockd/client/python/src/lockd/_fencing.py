@@ -4,28 +4,22 @@ The arguments are described by protocols. A class of a library that is not insta
 to a type checker, and its overload would then match every argument.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 from lockd._fenced import Fenced
+lazy from lockd._hold import Hold
 
 if TYPE_CHECKING:
     import redis
     import redis.asyncio
 
-    from lockd._hold import Hold
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-
-
-class _AsyncpgLoan(Protocol[T_co]):
-    async def __aenter__(self) -> T_co: ...
+class _AsyncpgLoan[T](Protocol):
+    async def __aenter__(self) -> T: ...
 
 
-class _AsyncpgPool(Protocol[T_co]):
-    def acquire(self) -> _AsyncpgLoan[T_co]: ...
+class _AsyncpgPool[T](Protocol):
+    def acquire(self) -> _AsyncpgLoan[T]: ...
 
 
 class _RedisPool(Protocol):
@@ -46,20 +40,17 @@ class _RedisClient(Protocol):
     def get_connection_kwargs(self) -> Any: ...
 
 
-Handle = TypeVar("Handle", bound="_AsyncpgConnection | _RedisClient")
-
-
 class Fencing:
     """The base class of the objects that have a lock to fence work with."""
 
     @overload
-    def fenced(self, database: _AsyncpgPool[T]) -> Fenced[T]: ...
+    def fenced[T](self, database: _AsyncpgPool[T]) -> Fenced[T]: ...
     @overload
     def fenced(self, database: _AsyncRedisPool) -> Fenced[redis.asyncio.Redis]: ...
     @overload
     def fenced(self, database: _RedisPool) -> Fenced[redis.Redis]: ...
     @overload
-    def fenced(self, database: Handle) -> Fenced[Handle]: ...
+    def fenced[T: _AsyncpgConnection | _RedisClient](self, database: T) -> Fenced[T]: ...
     def fenced(self, database: object) -> Fenced[Any]:
         """Run a `with` or `async with` block under this lock's tickets, in asyncpg or redis-py.
 

@@ -1,29 +1,23 @@
 """The internal state of a held lock, which fenced transactions can keep from being released."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
 import mmap
 import os
+from collections.abc import Iterable, Iterator
 from functools import cached_property
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from lockd import _lockd, _overdue
 from lockd._errors import Deadlock, Error, LockLost, Outcome, Reason, lock_lost
+from lockd._lockd import Held, Session
 from lockd._lost import Lost
 from lockd._scope import Scope
 from lockd._waiting import wait, wait_async
-from lockd._who import who
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from lockd._context import Binding
-    from lockd._lockd import Held, Session
-    from lockd._sessions import Sessions
-    from lockd._who import Who
+from lockd._who import Who, who
+lazy from lockd._context import Binding
+lazy from lockd._sessions import Sessions
 
 # How long to wait for the cell when asking whether a lock is still held.
 QUERY_SECONDS_MAX = 3.0
@@ -271,7 +265,7 @@ class Hold:
         return self.lost.is_set()
 
     async def is_taken_away_async(self) -> bool:
-        with contextlib.suppress(Error, asyncio.TimeoutError):
+        with contextlib.suppress(Error, TimeoutError):
             if not self.lost.is_set():
                 query = wait_async(self.session.who(self.name))
                 return self._is_missing(who(await asyncio.wait_for(query, QUERY_SECONDS_MAX)))

@@ -1,7 +1,5 @@
 """Recognizes the supported database libraries, and refuses their unsupported versions."""
 
-from __future__ import annotations
-
 import re
 import sys
 from functools import lru_cache

@@ -1,19 +1,15 @@
 """A lock that is held."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, overload
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, overload
 
 from lockd import _events
-from lockd._context import F, lending, unbinding
+from lockd._context import lending, unbinding
 from lockd._decorator import run_within
 from lockd._fencing import Fencing
 from lockd._waiting import wait, wait_async
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-
-    from lockd._hold import Hold
+lazy from lockd._hold import Hold
 
 
 class Lock(Fencing):
@@ -64,7 +60,7 @@ class Lock(Fencing):
     @overload
     def lend(self) -> AbstractContextManager[None]: ...
     @overload
-    def lend(self, function: F) -> F: ...
+    def lend[F: Callable[..., Any]](self, function: F) -> F: ...
     def lend(self, function: Any = None) -> Any:
         """Bind the lock for wrapped pools, in a `with` block or in each call of a function.
 

@@ -1,8 +1,6 @@
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any, Generic, TypeVar, final
-
-from typing_extensions import Self
+from typing import Any, Self, final
 
 __all__ = [
     "Acquisition",
@@ -22,11 +20,9 @@ __all__ = [
     "generation",
 ]
 
-_T_co = TypeVar("_T_co", covariant=True)
-
 @final
-class Operation(Generic[_T_co]):
-    def poll(self, wakeups: Wakeups, key: int) -> tuple[_T_co] | None: ...
+class Operation[T]:
+    def poll(self, wakeups: Wakeups, key: int) -> tuple[T] | None: ...
     def cancel(self) -> None: ...
 
 @final

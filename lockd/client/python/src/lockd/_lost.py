@@ -1,21 +1,15 @@
 """Reports the loss of a lock."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 import weakref
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Container, Generator
+from datetime import timedelta
 
+from lockd._lockd import Held
 from lockd._options import seconds
 from lockd._threads import ending
 from lockd._waiting import wait, wait_async
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Generator
-    from datetime import timedelta
-
-    from lockd._lockd import Held
 
 _ENDING = "the program is ending"
 

@@ -1,14 +1,10 @@
 """Options of acquisitions and settings of clients, and their validation."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
 
 from lockd._errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 class Options(TypedDict, total=False):

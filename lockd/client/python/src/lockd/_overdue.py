@@ -1,17 +1,13 @@
 """Warns of a lock whose release an open transaction has deferred for a long time."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
 import time
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from lockd._hold import Hold
+lazy from lockd._hold import Hold
 
 DEFERRED_SECONDS_MAX = 3
 

@@ -1,7 +1,5 @@
 """The base class of the objects that stand in for a library's connection or cursor."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

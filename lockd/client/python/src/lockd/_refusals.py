@@ -1,20 +1,14 @@
 """Recognizes the fence's refusals among the errors of database libraries, and hides tickets."""
 
-from __future__ import annotations
-
 import re
 import traceback
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lockd._errors import Error, LockLost, NoGateway, Outcome, UnknownError, lock_lost
-from lockd._hold import first_reason
+from lockd._hold import Hold, first_reason
 from lockd._libraries import MYSQL, package_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lockd._hold import Hold
 
 # How many chained exceptions to inspect. Libraries wrap the driver's error, and a failed rollback
 # replaces it, but only a few times.

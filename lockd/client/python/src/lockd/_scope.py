@@ -5,15 +5,10 @@ generator keeps the previous one's block open. A context does not identify one e
 concurrent tasks inherit it. So both have to match.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
 from lockd._waiting import current_actor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _SCOPES: ContextVar[tuple[Scope, ...]] = ContextVar("lockd_scopes", default=())
 

@@ -1,24 +1,18 @@
 """The sessions of a client: one for each process that uses it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from lockd import _events, _exit, _lockd
 from lockd._errors import DefiniteError, RetryError
-from lockd._lockd import Config, Connector
+from lockd._lockd import Config, Connector, MemoryCell, Operation, Session, Settings
 from lockd._waiting import wait, wait_async
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lockd._lockd import MemoryCell, Operation, Session, Settings
 
 
 class TestSessions:

@@ -1,18 +1,12 @@
 """Blocks one thread, which gevent or eventlet may have replaced with a greenlet."""
 
-from __future__ import annotations
-
 import _thread
 import importlib
 import select
 import threading
-from types import BuiltinFunctionType
-from typing import TYPE_CHECKING
+from types import BuiltinFunctionType, ModuleType
 
-if TYPE_CHECKING:
-    from types import ModuleType
-
-    from lockd._lockd import Wakeups
+from lockd._lockd import Wakeups
 
 _GREEN_SELECT = {"gevent": "gevent.select", "eventlet": "eventlet.green.select"}
 

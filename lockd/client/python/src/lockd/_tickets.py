@@ -1,15 +1,9 @@
 """Builds the set of tickets that is presented to a gateway, and judges PostgreSQL's answer."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from lockd._refusals import no_gateway
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lockd._hold import Hold
+lazy from lockd._hold import Hold
 
 # Presents tickets for one transaction of PostgreSQL, through the driver's placeholder.
 SET_CONFIG = "SELECT set_config('fence.ticket', {}, true)"

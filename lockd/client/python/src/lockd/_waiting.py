@@ -1,21 +1,14 @@
 """Waits for operations of the Rust client: in a thread, or in an event loop of asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from lockd import _events
 from lockd._errors import Error
-from lockd._lockd import Wakeups
+from lockd._lockd import Operation, Wakeups
 from lockd._threads import ending, wait_readable
-
-if TYPE_CHECKING:
-    from lockd._lockd import Operation
-
-T = TypeVar("T")
 
 
 def current_actor() -> asyncio.Task[Any] | threading.Thread:
@@ -27,7 +20,7 @@ def current_actor() -> asyncio.Task[Any] | threading.Thread:
     return task or threading.current_thread()
 
 
-def wait(operation: Operation[T], timeout: float | None = None) -> T:
+def wait[T](operation: Operation[T], timeout: float | None = None) -> T:
     """Block this thread only. Signals are handled meanwhile: an exception cancels the wait."""
     deadline = None if timeout is None else time.monotonic() + timeout
     try:
@@ -50,7 +43,7 @@ def wait(operation: Operation[T], timeout: float | None = None) -> T:
         _events.log_unless_watched()
 
 
-async def wait_async(operation: Operation[T]) -> T:
+async def wait_async[T](operation: Operation[T]) -> T:
     """Cancel the operation when the task is cancelled."""
     loop = asyncio.get_running_loop()
     waiters = _WAITERS.get(loop) or _Waiters(loop)

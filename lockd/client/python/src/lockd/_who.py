@@ -1,7 +1,5 @@
 """The holders and waiters of a lock."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 

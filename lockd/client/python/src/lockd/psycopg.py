@@ -8,8 +8,6 @@ A pool refuses a statement outside both a lock's block and `without_locks` with 
 The callbacks `configure`, `check` and `reset` get the bare connection, which presents no ticket.
 """
 
-from __future__ import annotations
-
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any
 
@@ -28,13 +26,9 @@ require_supported("psycopg_pool")
 if TYPE_CHECKING:
     from psycopg import AsyncConnection, Connection
     from psycopg.rows import TupleRow
-    from typing_extensions import TypeVar
 
     # The pools of psycopg_pool 3.1 are not generic, so only type checkers see these classes.
-    C = TypeVar("C", bound=Connection[Any], default=Connection[TupleRow])
-    A = TypeVar("A", bound=AsyncConnection[Any], default=AsyncConnection[TupleRow])
-
-    class ConnectionPool(psycopg_pool.ConnectionPool[C]):
+    class ConnectionPool[C: Connection[Any] = Connection[TupleRow]](psycopg_pool.ConnectionPool[C]):
         def __init__(
             self,
             conninfo: Any = "",
@@ -44,7 +38,9 @@ if TYPE_CHECKING:
             **options: Any,
         ) -> None: ...
 
-    class AsyncConnectionPool(psycopg_pool.AsyncConnectionPool[A]):
+    class AsyncConnectionPool[A: AsyncConnection[Any] = AsyncConnection[TupleRow]](
+        psycopg_pool.AsyncConnectionPool[A]
+    ):
         def __init__(
             self,
             conninfo: Any = "",
@@ -76,7 +72,7 @@ else:
             self._lockd_strict = flag("strict", strict)
             super().__init__(*arguments, **options)
 
-        async def getconn(self, timeout: float | None = None) -> Any:
+        async def getconn(self, timeout: float | None = None) -> Any:  # noqa: ASYNC109
             return wrap(await super().getconn(timeout), strict=self._lockd_strict)
 
         async def putconn(self, conn: Any) -> None:

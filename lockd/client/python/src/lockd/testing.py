@@ -15,25 +15,17 @@ the same process, ends that grant early. To run the job again after that, or to 
 through a MariaDB gateway, use `TransactionTestCase`.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from typing import Self, Unpack
 
 from lockd import _lockd
 from lockd._client import Client
 from lockd._errors import DefiniteError
 from lockd._lost import holding
-from lockd._options import check_settings
+from lockd._options import Settings, check_settings
 from lockd._sessions import Sessions, TestSessions
 from lockd._waiting import wait
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from typing_extensions import Self, Unpack
-
-    from lockd._options import Settings
 
 __all__ = ["Cell", "lockd_cell"]
 

@@ -4,27 +4,16 @@
 is used, and relies on that library's public interface alone.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any
 
 from lockd._coroutines import run
 from lockd._libraries import package_of, require_supported
-
-if TYPE_CHECKING:
-    import typing_extensions
-
-    from lockd._fenced.block import Block
-    from lockd._hold import Hold
-
-    # The default keeps `Fenced` without a parameter valid in annotations.
-    T_co = typing_extensions.TypeVar("T_co", covariant=True, default=Any)
-else:
-    T_co = TypeVar("T_co", covariant=True)
+lazy from lockd._fenced.block import Block
+lazy from lockd._hold import Hold
 
 
-class Fenced(Generic[T_co]):
+class Fenced[T = Any]:
     """A fenced transaction, or fenced work in Redis, for one `with` or `async with` block."""
 
     def __init__(self, hold: Hold, target: object) -> None:
@@ -40,7 +29,7 @@ class Fenced(Generic[T_co]):
         self._block: Block = import_module(f"{__name__}.{package}").new_block(hold, target)
         self._is_entered = False
 
-    def __enter__(self) -> T_co:
+    def __enter__(self) -> T:
         if self._block.is_async:
             raise TypeError("this database object is for asyncio: use `async with lock.fenced(..)`")
         return run(self._enter())
@@ -48,7 +37,7 @@ class Fenced(Generic[T_co]):
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         run(self._block.close(error))
 
-    async def __aenter__(self) -> T_co:
+    async def __aenter__(self) -> T:
         if not self._block.is_async:
             raise TypeError("this database object is not for asyncio: use `with lock.fenced(..)`")
         return await self._enter()
@@ -56,12 +45,12 @@ class Fenced(Generic[T_co]):
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
         await self._block.close(error)
 
-    async def _enter(self) -> T_co:
+    async def _enter(self) -> T:
         if self._is_entered:
             raise RuntimeError(
                 "this fenced transaction was already used: call `lock.fenced(..)` again for each "
                 "`with` block"
             )
         self._is_entered = True
-        handle: T_co = await self._block.open()
+        handle: T = await self._block.open()
         return handle

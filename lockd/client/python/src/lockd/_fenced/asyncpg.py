@@ -1,9 +1,7 @@
 """`fenced` for asyncpg: the outermost block is a transaction, and an inner block a savepoint."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import asyncpg
 
@@ -12,9 +10,7 @@ from lockd._fenced.asyncpg_guard import Guarded
 from lockd._fenced.asyncpg_transaction import Transaction
 from lockd._fenced.block import Block
 from lockd._tickets import presentable
-
-if TYPE_CHECKING:
-    from lockd._hold import Hold
+lazy from lockd._hold import Hold
 
 
 def new_block(hold: Hold, target: Any) -> Block:

@@ -1,10 +1,8 @@
 """Keeps the statements of a `fenced` block for asyncpg inside its transaction."""
 
-from __future__ import annotations
-
 import inspect
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from asyncpg import cursor, prepared_stmt
 
@@ -12,9 +10,7 @@ from lockd._errors import InvalidArgument
 from lockd._fenced.asyncpg_transaction import ENDINGS
 from lockd._proxy import Proxy
 from lockd._wrapper.statements import POSTGRES
-
-if TYPE_CHECKING:
-    from lockd._fenced.asyncpg import AsyncpgBlock
+lazy from lockd._fenced.asyncpg import AsyncpgBlock
 
 _STATEMENTS = (
     cursor.Cursor,

@@ -1,10 +1,8 @@
 """The transaction that nested `fenced` blocks share on a connection of asyncpg."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import asyncpg
 
@@ -12,10 +10,8 @@ from lockd._errors import DefiniteError, Outcome, UnknownError
 from lockd._refusals import outcome_of_failed_commit
 from lockd._tickets import SET_CONFIG, Secret, accepted_passes
 from lockd._wrapper.statements import POSTGRES, Kind
-
-if TYPE_CHECKING:
-    from lockd._fenced.block import Block
-    from lockd._hold import Hold
+lazy from lockd._fenced.block import Block
+lazy from lockd._hold import Hold
 
 ENDINGS = {Kind.COMMIT, Kind.ROLLBACK}
 

@@ -4,12 +4,10 @@ A lock stays held until its fenced work ends, also if the program releases it ea
 next holder could read before the commit. Only a loss, as by `at_most`, ends the lock sooner.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lockd._errors import InvalidArgument, Outcome, widen_outcome
-from lockd._hold import release_all, release_all_async
+from lockd._hold import Hold, release_all, release_all_async
 from lockd._refusals import (
     hiding_tickets,
     is_interruption,
@@ -19,9 +17,6 @@ from lockd._refusals import (
     unknown_commit,
 )
 from lockd._scope import Scope, current_subjects
-
-if TYPE_CHECKING:
-    from lockd._hold import Hold
 
 
 class Block:

@@ -4,14 +4,12 @@ The block yields a copy of the client, which keeps a subclass's methods and the 
 That copy takes its connections from the block, and not from the program's pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import redis
 import redis.asyncio
@@ -23,9 +21,7 @@ from lockd._fenced.redis_connections import Connections, disconnect
 from lockd._proxy import Proxy
 from lockd._refusals import hiding_tickets, is_stale
 from lockd._tickets import presentable
-
-if TYPE_CHECKING:
-    from lockd._hold import Hold
+lazy from lockd._hold import Hold
 
 # A block's further concurrent commands wait for a connection, as in a `BlockingConnectionPool`.
 CONNECTIONS_MAX = 16
@@ -140,7 +136,7 @@ class _RedisBlock(Block):
         return Proxy(self._lent[loan], lockd_loan=loan, disconnect=drop, **calls)
 
     async def _take_turn(self) -> None:
-        with suppress(asyncio.TimeoutError):
+        with suppress(TimeoutError):
             if not self.is_async:
                 has_turn = self._turns.acquire(timeout=WAIT_SECONDS_MAX)
             elif self._turns.locked():

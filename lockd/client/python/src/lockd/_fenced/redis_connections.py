@@ -4,22 +4,18 @@ They have the settings of the program's pool, but never enter it. So no other co
 and the gateway sees only fenced work on them, which makes the next presentation cheap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os
+from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 import redis
 
 from lockd._coroutines import result_of
 from lockd._refusals import no_gateway
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 # The number of idle connections that are kept for each of the program's pools.
 IDLE_MAX = 16

@@ -1,9 +1,7 @@
 """Stand-ins for the `driver_connection` of an asyncpg engine, and for its statements."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lockd._errors import LockLost
 from lockd._proxy import Proxy
@@ -11,10 +9,8 @@ from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import StandIn, sending_async
 from lockd._wrapper.statements import Kind
 from lockd._wrapper.wire import Status, Wire, status_of_asyncpg
-
-if TYPE_CHECKING:
-    from lockd._carried import Carried
-    from lockd._wrapper.fence import Fence
+lazy from lockd._carried import Carried
+lazy from lockd._wrapper.fence import Fence
 
 
 def wrap(connection: Any, carried: Carried) -> Any:

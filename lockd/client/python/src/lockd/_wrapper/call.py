@@ -5,21 +5,13 @@ the `run` methods settle the call again outside their `with` block. If that is i
 connection's next call settles it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Awaitable, Callable, Iterator
 
 from lockd._carried import Joined
 from lockd._coroutines import run
 from lockd._refusals import is_interruption, is_stale
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from lockd._wrapper.fence import Fence
-    from lockd._wrapper.statements import Kind
-
-T = TypeVar("T")
+lazy from lockd._wrapper.fence import Fence
+lazy from lockd._wrapper.statements import Kind
 
 
 class Call:
@@ -41,7 +33,7 @@ class Call:
         self.reserved = Joined()
         self._has_turn = self._is_settled = self._continues = False
 
-    def run(self, action: Callable[[], T]) -> T:
+    def run[T](self, action: Callable[[], T]) -> T:
         fence = self._fence
         # Threads that share the connection must not enter each other's short transactions.
         with fence.wire.thread_turn:
@@ -53,7 +45,7 @@ class Call:
                 run(self.settle(error))
                 raise
 
-    async def run_async(self, action: Callable[[], Awaitable[T]]) -> T:
+    async def run_async[T](self, action: Callable[[], Awaitable[T]]) -> T:
         try:
             async with self:
                 return await action()
@@ -61,7 +53,7 @@ class Call:
             await self.settle(error)
             raise
 
-    def run_generator(self, action: Callable[[], Iterator[T]]) -> Iterator[T]:
+    def run_generator[T](self, action: Callable[[], Iterator[T]]) -> Iterator[T]:
         with self._fence.wire.thread_turn:
             try:
                 with self:

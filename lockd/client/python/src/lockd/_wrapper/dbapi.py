@@ -1,15 +1,11 @@
 """Stand-ins for DB-API connections and cursors, which pass each way to send SQL through a fence."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lockd._errors import InvalidArgument
 from lockd._wrapper.stand_in import StandIn, forwarded, sending
 from lockd._wrapper.statements import Kind
-
-if TYPE_CHECKING:
-    from lockd._wrapper.fence import Fence
+lazy from lockd._wrapper.fence import Fence
 
 
 class Cursor(StandIn):

@@ -1,7 +1,5 @@
 """Chooses the wrapper for a driver's connection."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -4,17 +4,15 @@ The steps are coroutines for the reason that `_coroutines` gives. The driver's e
 unchanged, because pools and ORMs recognize a broken connection by them.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
-from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 
 from lockd._carried import Carried, refusal
 from lockd._context import bound, runs_unfenced
 from lockd._errors import InvalidArgument, LockLost, NoGateway, Outcome
-from lockd._hold import due_releases
+from lockd._hold import Hold, due_releases
 from lockd._refusals import (
     hiding_tickets,
     is_interruption,
@@ -26,14 +24,7 @@ from lockd._refusals import (
 from lockd._tickets import presentable
 from lockd._wrapper.call import Call
 from lockd._wrapper.statements import COMMITS, HARMLESS, POSTGRES, Kind, combined, is_postgres_write
-from lockd._wrapper.wire import Status
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-
-    from lockd._hold import Hold
-    from lockd._wrapper.wire import Wire
+from lockd._wrapper.wire import Status, Wire
 
 _VERIFIED = "lockd_fences_transactions"
 

@@ -4,11 +4,8 @@ These servers can end a transaction without a sign. So the tickets are presented
 error and each unusual statement, and in autocommit mode before every statement.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from lockd._errors import Outcome
 from lockd._refusals import is_interruption, no_gateway
@@ -16,9 +13,7 @@ from lockd._tickets import Secret, presentable
 from lockd._wrapper.fence import Fence, cannot_fence
 from lockd._wrapper.statements import MYSQL, Kind, combined
 from lockd._wrapper.wire import Status
-
-if TYPE_CHECKING:
-    from lockd._wrapper.call import Call
+lazy from lockd._wrapper.call import Call
 
 _MAY_COMMIT = (Kind.DDL, Kind.MAY_COMMIT, Kind.LOCK_TABLES, Kind.MODE)
 _PROBE = "SELECT 'lockd'"

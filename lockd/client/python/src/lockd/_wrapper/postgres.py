@@ -1,17 +1,11 @@
 """Presents a wrapped connection's tickets to PostgreSQL."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from lockd._refusals import sqlstate_of
 from lockd._tickets import SET_CONFIG, Secret, accepted_passes
 from lockd._wrapper.fence import Fence, cannot_fence
 from lockd._wrapper.statements import Kind
 from lockd._wrapper.wire import Status
-
-if TYPE_CHECKING:
-    from lockd._wrapper.call import Call
+lazy from lockd._wrapper.call import Call
 
 # The SQLSTATEs of a statement such as VACUUM, and of a procedure that commits, in a transaction.
 _IN_TRANSACTION = "25001"

@@ -5,16 +5,15 @@ connection's stand-in refuses each method of psycopg that it neither fences nor 
 harmless. `pgconn` stays bare, because psycopg's C code reads that attribute and rejects a proxy.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import selectors
 import sys
 import time
 import weakref
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from psycopg import (
     AsyncConnection,
@@ -37,9 +36,6 @@ from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import sending_async, statement_in
 from lockd._wrapper.statements import Kind
 from lockd._wrapper.wire import Status, Wire, is_active, status_of_libpq
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 # How long an interruption waits for the answer in flight, before the connection is given up.
 ANSWER_SECONDS_MAX = 1.0

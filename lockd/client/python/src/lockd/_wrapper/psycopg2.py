@@ -1,12 +1,11 @@
 """Subclasses of psycopg2's connections and cursors, because its C functions reject proxies."""
 
-from __future__ import annotations
-
 import functools
 import inspect
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakValueDictionary
 
 from lockd._coroutines import run
@@ -15,12 +14,8 @@ from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import statement_in
 from lockd._wrapper.statements import Kind
 from lockd._wrapper.wire import Status, Wire, status_of_libpq
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from lockd._wrapper.call import Call
-    from lockd._wrapper.fence import Fence
+lazy from lockd._wrapper.call import Call
+lazy from lockd._wrapper.fence import Fence
 
 _extensions = import_module("psycopg2.extensions")
 _BaseConnection: Any = _extensions.connection
@@ -200,9 +195,8 @@ class _ConnectionProxy(dbapi.Connection):
         if inspect.getattr_static(type(bare), "cursor", None) is _BaseConnection.cursor:
             # The default also fences the cursors of `cursor.connection`, which is bare.
             bare.cursor_factory = _combined(bare.cursor_factory or _BaseCursor, _Cursor)
-            options = dict(
-                zip(("name", "cursor_factory", "withhold", "scrollable"), arguments), **options
-            )
+            names = ("name", "cursor_factory", "withhold", "scrollable")
+            options = dict(zip(names, arguments, strict=False), **options)
             factory = _combined(options.pop("cursor_factory", None) or bare.cursor_factory, _Cursor)
             return _fenced_cursor(self, bare.cursor(**options, cursor_factory=factory))
         return super().cursor(*arguments, **options)
@@ -227,7 +221,7 @@ class _LargeObject(_BaseLargeObject):  # type: ignore[misc]
 
 def _open_large_object(fence: Fence, lobject: Any, *arguments: Any, **options: Any) -> Any:
     names = ("oid", "mode", "new_oid", "new_file", "lobject_factory")
-    options = dict(zip(names, arguments), **options)
+    options = dict(zip(names, arguments, strict=False), **options)
     factory = options.pop("lobject_factory", None) or _BaseLargeObject
     options["lobject_factory"] = _combined(factory, _LargeObject)
     opened = fence.call(Kind.WRITE).run(lambda: lobject(**options))

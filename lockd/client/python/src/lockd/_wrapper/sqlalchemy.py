@@ -9,8 +9,6 @@ silently skip the program's later listeners, which may set the host or require T
 misses `creator`, `pool`, and the connections that are already open.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import event

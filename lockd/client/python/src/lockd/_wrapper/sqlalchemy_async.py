@@ -1,9 +1,8 @@
 """Stand-ins for SQLAlchemy's adapters of asyncio drivers, and for the connections inside them."""
 
-from __future__ import annotations
-
+from collections.abc import Generator
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lockd._wrapper import dbapi
 from lockd._wrapper.fence import Fence
@@ -11,11 +10,7 @@ from lockd._wrapper.mysql import MysqlFence
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import SENDING, StandIn
 from lockd._wrapper.wire import Status, Wire, is_active, status_of_asyncpg, status_of_libpq
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from lockd._hold import Hold
+lazy from lockd._hold import Hold
 
 
 def wrap(adapter: Any, driver: str) -> Any:

@@ -1,23 +1,18 @@
 """Keeps a lock for the changes that a SQLAlchemy session has not flushed when its block ends."""
 
-from __future__ import annotations
-
 import weakref
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy import event, orm
 
 from lockd._carried import Joined
 from lockd._context import on_unbind
 from lockd._coroutines import run
-from lockd._hold import release_all
+from lockd._hold import Hold, release_all
 from lockd._waiting import current_actor
-
-if TYPE_CHECKING:
-    from lockd._hold import Hold
-    from lockd._wrapper.wire import Wire
+lazy from lockd._wrapper.wire import Wire
 
 # The dialects of the wrapped engines, each with its engine's option `strict`.
 wrapped_dialects: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()

@@ -1,12 +1,11 @@
 """The base of the proxies that fence or refuse each method with which a driver sends SQL."""
 
-from __future__ import annotations
-
 import inspect
 import re
+from collections.abc import Callable
 from functools import lru_cache, partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lockd._coroutines import run
 from lockd._errors import InvalidArgument, NoLock
@@ -18,12 +17,8 @@ from lockd._wrapper.subclasses import (
     driver_members,
     program_members,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lockd._wrapper.fence import Fence
-    from lockd._wrapper.statements import Kind
+lazy from lockd._wrapper.fence import Fence
+lazy from lockd._wrapper.statements import Kind
 
 # The methods that send the program's statements, or may commit them.
 SENDING = re.compile("autocommit|begin|callproc|commit|copy.*|execute.*|query")
@@ -124,7 +119,7 @@ def _refusing(fence: Fence, what: str, method: Any, *, rolls_back: bool = False)
     def call(*arguments: object, **options: object) -> object:
         try:
             fence.bypass(what)
-        except (InvalidArgument, NoLock):
+        except InvalidArgument, NoLock:
             if rolls_back:
                 run(fence.roll_back(is_short=False))
             raise

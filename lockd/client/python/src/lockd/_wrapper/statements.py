@@ -3,14 +3,9 @@
 Wrapped pools and `fenced` share this classifier, which `contract/statements.txt` specifies.
 """
 
-from __future__ import annotations
-
 import enum
 import re
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from collections.abc import Iterator
 
 # Enough words to tell `ROLLBACK WORK AND NO CHAIN`, or a routine with a definer.
 KEYWORDS_MAX = 12

@@ -1,7 +1,5 @@
 """Tells the members that a program defines in a subclass from those of the driver's classes."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from types import MemberDescriptorType

@@ -1,22 +1,17 @@
 """The operations that a `Fence` needs from a driver's own connection."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import threading
 from contextlib import suppress
 from functools import cached_property
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
-from lockd._hold import release_all, release_all_async
+from lockd._hold import Hold, release_all, release_all_async
 from lockd._libraries import MYSQL, package_of
 from lockd._proxy import unwrapped
-
-if TYPE_CHECKING:
-    from lockd._hold import Hold
 
 
 class Status(enum.Enum):

@@ -18,12 +18,11 @@ To lock the command of an installed app, subclass its `Command` in a file of the
 `super().handle` under the lock. List your own app first in `INSTALLED_APPS`.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lockd._context import bound, without_locks
 from lockd._django_tests import KeptGrants
@@ -33,9 +32,6 @@ from lockd._options import flag
 from lockd._proxy import Proxy, unwrapped
 from lockd._wrapper import drivers
 from lockd.django import _backups, _entry_points
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 __all__ = ["FenceMixin"]
 

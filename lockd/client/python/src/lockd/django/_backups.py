@@ -4,8 +4,6 @@ For an unknown engine, it saves only the tables of models. Showing it Django's o
 connection's settings would not do: `dbrestore` refuses a backup whose engine is not the site's.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 
 

@@ -4,8 +4,6 @@ The mark is in the context, which an ASGI server may reset, and which Django may
 receivers. So the threads are remembered too, and mark the context in which they use a database.
 """
 
-from __future__ import annotations
-
 import threading
 from importlib import import_module
 from weakref import WeakSet
