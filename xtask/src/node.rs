@@ -10,9 +10,8 @@ use crate::step::Variables;
 use crate::workshop::Workshop;
 use crate::{Failure, workspace_root};
 
-/// The first Node.js release whose CommonJS modules can load the package; Debian 12 has an older
-/// one.
-const VERSION_MIN: [u32; 2] = [20, 19];
+/// The lowest supported major version of Node.js, as in `engines` of `package.json`.
+const VERSION_MIN: u32 = 26;
 
 /// The source files of the Node.js package, apart from its Rust code.
 const SOURCES: &[&str] = &[
@@ -80,12 +79,11 @@ pub(crate) fn check_version() -> Result<(), Failure> {
     let output = output.map_err(|error| Failure(format!("`node` did not start: {error}")))?;
     let version = String::from_utf8_lossy(&output.stdout);
     let version = version.trim().trim_start_matches('v');
-    let numbers: Vec<u32> = version.split('.').flat_map(str::parse).collect();
-    if numbers[..] < VERSION_MIN[..] {
-        let [major, minor] = VERSION_MIN;
+    let major = version.split('.').next().and_then(|it| it.parse().ok());
+    if major.is_none_or(|major: u32| major < VERSION_MIN) {
         return Err(Failure(format!(
-            "the Node.js package needs version {major}.{minor} or later, and `node` is {version}: \
-             put a later one on the PATH, such as Debian 13's"
+            "the Node.js package needs version {VERSION_MIN} or later, and `node` is {version}: \
+             put a later one on the PATH"
         )));
     }
     Ok(())

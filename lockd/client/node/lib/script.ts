@@ -209,7 +209,7 @@ function split(text: string, isMysql: boolean): string[] {
     }
     head = '';
   };
-  for (let at = 0; at < text.length && (at <= lastSemicolon || head.length < HEAD_MAX); ) {
+  for (let at = 0; at < text.length && (at <= lastSemicolon || head.length < HEAD_MAX);) {
     // In a definition, the plain text may have a `BEGIN ATOMIC`.
     if (head.length === HEAD_MAX && !/^ ?create/i.test(head)) {
       PLAIN_STRINGS.lastIndex = at;
@@ -240,7 +240,7 @@ function endOf(mark: string, text: string, from: number, isMysql: boolean): numb
     return closer < 0 ? text.length : closer + mark.length;
   }
   stops.lastIndex = from;
-  for (let depth = 1; depth > 0; ) {
+  for (let depth = 1; depth > 0;) {
     const stop = stops.exec(text)?.[0];
     if (stop === undefined) {
       return text.length;

@@ -3,7 +3,7 @@
 import { createRequire } from 'node:module';
 import { MySQL2Instrumentation } from '@opentelemetry/instrumentation-mysql2';
 import { PgInstrumentation } from '@opentelemetry/instrumentation-pg';
-import { BasicTracerProvider, type ReadableSpan } from '@opentelemetry/sdk-trace-base';
+import { type ReadableSpan, TracerProvider } from '@opentelemetry/sdk-trace';
 
 /** The distinct spans of the statements that present tickets. */
 export const presentations = new Set<string>();
@@ -17,7 +17,7 @@ function onEnd({ name, attributes, status, events }: ReadableSpan): void {
 
 const spanProcessors = [{ onStart() {}, onEnd, async forceFlush() {}, async shutdown() {} }];
 for (const instrumentation of [new PgInstrumentation(), new MySQL2Instrumentation()]) {
-  instrumentation.setTracerProvider(new BasicTracerProvider({ spanProcessors }));
+  instrumentation.setTracerProvider(new TracerProvider({ spanProcessors }));
 }
 // The instrumentation sees `require`, but not `import`.
 for (const name of ['pg', 'mysql2']) {

@@ -1,6 +1,6 @@
 /** Each driver and ORM on a wrapped pool or module, set up as in the manual. */
 
-import { MikroORM, PostgreSqlKnexDialect, type SqlEntityManager } from '@mikro-orm/postgresql';
+import { MikroORM, type SqlEntityManager } from '@mikro-orm/postgresql';
 import { drizzle as drizzleOfMysql } from 'drizzle-orm/mysql2';
 import { drizzle as drizzleOfPg } from 'drizzle-orm/node-postgres';
 import knex from 'knex';
@@ -131,15 +131,13 @@ async function mikroOrm({ port, max, wrap }: Place): Promise<Library> {
   const orm = await withoutLocks(() =>
     MikroORM.init({
       clientUrl: postgresUrl(port),
-      driverOptions: {
-        client: class extends PostgreSqlKnexDialect {
-          driver = wrap(pg);
-        },
-      },
+      driverOptions: new PostgresDialect({ pool: async () => pool }),
       pool: { min: 0, max },
       discovery: { warnWhenNoEntities: false },
     }),
   );
+  const pool: pg.Pool = wrap(new pg.Pool(orm.em.getConnection().mapOptions({})));
+  pool.on('error', () => {});
   return library<SqlEntityManager>(orm.em.fork(), {
     transaction: (work) => orm.em.fork({ disableContextResolution: true }).transactional(work),
     query: (on, text) => on.execute<Rows>(text),
