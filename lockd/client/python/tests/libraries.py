@@ -164,9 +164,8 @@ class Async(Library):
 
 class Asyncpg(Async):
     def opened(self) -> Any:
-        reset = {} if asyncpg.__version__.startswith("0.29") else {"reset": self.reset}
         return asyncpg.create_pool(
-            conninfo(self.port), min_size=POOL_SIZE, max_size=POOL_SIZE, **reset
+            conninfo(self.port), min_size=POOL_SIZE, max_size=POOL_SIZE, reset=self.reset
         )
 
     async def reset(self, _: object) -> None:

@@ -10,9 +10,9 @@ MYSQL = ("pymysql", "MySQLdb")
 
 # `tests/requirements-lowest.txt` installs these versions.
 LOWEST = {
-    "asyncpg": (0, 29),
-    "django": (4, 2),
-    "psycopg": (3, 1),
+    "asyncpg": (0, 32),
+    "django": (5, 2),
+    "psycopg": (3, 3),
     "psycopg_pool": (3, 1),
     "psycopg2": (2, 9),
     "pymysql": (1, 0),
