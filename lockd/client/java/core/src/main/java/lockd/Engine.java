@@ -150,11 +150,10 @@ final class Engine {
   }
 
   void run(LongConsumer action) {
-    apply(
-        now -> {
-          action.accept(now);
-          return null;
-        });
+    apply(now -> {
+      action.accept(now);
+      return null;
+    });
   }
 
   synchronized void postpone(Chore chore) {
@@ -334,11 +333,10 @@ final class Engine {
     frame.number(skipped).number(0).number(limit).bool(false);
     Query query = new Query(frame.finish(), new CompletableFuture<>());
     try {
-      run(
-          now -> {
-            queries.put(id, query);
-            send(query.frame());
-          });
+      run(now -> {
+        queries.put(id, query);
+        send(query.frame());
+      });
       return awaitAnswer(query.answer(), "query lock " + lock, giveUpAt);
     } finally {
       run(now -> queries.remove(id));

@@ -133,11 +133,10 @@ final class Hold {
    */
   Loss lossUpToRelease() {
     CompletableFuture<Frame.Outcome> sent =
-        engine.apply(
-            now -> {
-              session.isAlive(now);
-              return released;
-            });
+        engine.apply(now -> {
+          session.isAlive(now);
+          return released;
+        });
     Loss known = call.loss.getNow(null);
     return hasOutlivedJob ? null : known != null ? known : lossIn(answer(sent));
   }
@@ -163,14 +162,13 @@ final class Hold {
   /** Returns the outcome of the calling thread's task, or else that of all transactions. */
   Outcome outcome() {
     ThreadLocks thread = client.threadLocks();
-    return engine.apply(
-        now -> {
-          if (isExposed || !tasks.containsKey(thread)) {
-            return totalOutcome();
-          }
-          boolean isInDoubt = pins.stream().anyMatch(it -> it.thread == thread && it.isCommitting);
-          return isInDoubt || unseenTasks.contains(thread) ? Outcome.UNKNOWN : tasks.get(thread);
-        });
+    return engine.apply(now -> {
+      if (isExposed || !tasks.containsKey(thread)) {
+        return totalOutcome();
+      }
+      boolean isInDoubt = pins.stream().anyMatch(it -> it.thread == thread && it.isCommitting);
+      return isInDoubt || unseenTasks.contains(thread) ? Outcome.UNKNOWN : tasks.get(thread);
+    });
   }
 
   /**
@@ -199,11 +197,10 @@ final class Hold {
   }
 
   private Outcome totalOutcome() {
-    return engine.apply(
-        now ->
-            isExposed || !hasSeenWork || pins.stream().anyMatch(pin -> pin.isCommitting)
-                ? Outcome.UNKNOWN
-                : outcome);
+    return engine.apply(now ->
+        isExposed || !hasSeenWork || pins.stream().anyMatch(pin -> pin.isCommitting)
+            ? Outcome.UNKNOWN
+            : outcome);
   }
 
   int countTickets() {
@@ -243,19 +240,18 @@ final class Hold {
 
   /** Allows a new guard, with its own limit, if only this thread's transactions keep the locks. */
   boolean reopen(ThreadLocks thread, long newAtMost) {
-    return engine.apply(
-        now -> {
-          if (hasGuard || pins.isEmpty() || pins.stream().anyMatch(pin -> pin.thread != thread)) {
-            return false;
-          }
-          check();
-          engine.limits.remove(this);
-          atMost = newAtMost;
-          limit = Math.min(Session.NEVER, now + atMost);
-          engine.limits.add(this);
-          hasGuard = true;
-          return true;
-        });
+    return engine.apply(now -> {
+      if (hasGuard || pins.isEmpty() || pins.stream().anyMatch(pin -> pin.thread != thread)) {
+        return false;
+      }
+      check();
+      engine.limits.remove(this);
+      atMost = newAtMost;
+      limit = Math.min(Session.NEVER, now + atMost);
+      engine.limits.add(this);
+      hasGuard = true;
+      return true;
+    });
   }
 
   /** Ends the guard's share, and by default waits for a release. Throws after a loss. */
@@ -264,22 +260,21 @@ final class Hold {
     CompletableFuture<Frame.Outcome> sent;
     try {
       sent =
-          engine.apply(
-              now -> {
-                // Another thread may have ended the last pin, and so released the locks.
-                session.isAlive(now);
-                Loss loss = call.loss.getNow(null);
-                CompletableFuture<Frame.Outcome> own = releaseIfUnused(now);
-                if (loss != null) {
-                  throw lostAtClose(loss);
-                } else if (warning == null && isDeferred()) {
-                  warning =
-                      Timers.schedule(
-                          () -> engine.threads.execute(this::warnIfDeferred),
-                          DEFERRAL_WARNING_S * 1000);
-                }
-                return own;
-              });
+          engine.apply(now -> {
+            // Another thread may have ended the last pin, and so released the locks.
+            session.isAlive(now);
+            Loss loss = call.loss.getNow(null);
+            CompletableFuture<Frame.Outcome> own = releaseIfUnused(now);
+            if (loss != null) {
+              throw lostAtClose(loss);
+            } else if (warning == null && isDeferred()) {
+              warning =
+                  Timers.schedule(
+                      () -> engine.threads.execute(this::warnIfDeferred),
+                      DEFERRAL_WARNING_S * 1000);
+            }
+            return own;
+          });
     } catch (Error e) {
       engine.postpone(release);
       throw e;
@@ -339,14 +334,13 @@ final class Hold {
 
   /** Releases the locks now, in spite of the guard and of pins. Returns the confirmation. */
   CompletableFuture<Frame.Outcome> abandon(Loss loss) {
-    return engine.apply(
-        now -> {
-          if (released != null) {
-            return CompletableFuture.completedFuture(Frame.Plain.DONE);
-          }
-          call.loss.complete(loss);
-          return release(now);
-        });
+    return engine.apply(now -> {
+      if (released != null) {
+        return CompletableFuture.completedFuture(Frame.Plain.DONE);
+      }
+      call.loss.complete(loss);
+      return release(now);
+    });
   }
 
   /** Takes the locks from a holder that has passed its limit. A lost session is left to its TTL. */
@@ -417,11 +411,10 @@ final class Hold {
 
     /** Checks the locks. Until {@link #record}, a loss then has an unknown outcome. */
     void beginCommit() {
-      engine.run(
-          now -> {
-            check();
-            isCommitting = true;
-          });
+      engine.run(now -> {
+        check();
+        isCommitting = true;
+      });
     }
 
     /** Notes a possible commit. Until {@link #record}, a loss has an unknown outcome. */
@@ -430,12 +423,11 @@ final class Hold {
     }
 
     void record(Outcome ended) {
-      engine.run(
-          now -> {
-            outcome = outcome.and(ended);
-            tasks.computeIfPresent(thread, (key, earlier) -> earlier.and(ended));
-            isCommitting = false;
-          });
+      engine.run(now -> {
+        outcome = outcome.and(ended);
+        tasks.computeIfPresent(thread, (key, earlier) -> earlier.and(ended));
+        isCommitting = false;
+      });
     }
 
     void end() {
@@ -447,14 +439,13 @@ final class Hold {
       if (thread != null) {
         thread.pins.remove(this);
       }
-      engine.run(
-          now -> {
-            if (isCommitting) {
-              record(Outcome.UNKNOWN);
-            }
-            pins.remove(this);
-            releaseIfUnused(now);
-          });
+      engine.run(now -> {
+        if (isCommitting) {
+          record(Outcome.UNKNOWN);
+        }
+        pins.remove(this);
+        releaseIfUnused(now);
+      });
     }
   }
 }

@@ -167,11 +167,10 @@ public final class Lockd implements AutoCloseable {
   /** Is {@link #withoutLocks(Work)} for work without a result. */
   public <E extends Exception> void withoutLocks(Task<E> task) throws E {
     threadLocks()
-        .withoutLocks(
-            () -> {
-              task.run();
-              return null;
-            });
+        .withoutLocks(() -> {
+          task.run();
+          return null;
+        });
   }
 
   /** Returns the state of the connection to the cell, without waiting. */
@@ -185,16 +184,15 @@ public final class Lockd implements AutoCloseable {
    */
   public boolean simulateLoss(String name) {
     var loss = new Session.Loss(LockLostException.Reason.BROKEN, "a test simulated its loss");
-    return engine.apply(
-        now -> {
-          List<Hold> held =
-              engine.holds.stream()
-                  .filter(hold -> hold.grants.stream().anyMatch(it -> it.name().equals(name)))
-                  .filter(hold -> hold.loss() == null)
-                  .toList();
-          held.forEach(hold -> hold.abandon(loss));
-          return !held.isEmpty();
-        });
+    return engine.apply(now -> {
+      List<Hold> held =
+          engine.holds.stream()
+              .filter(hold -> hold.grants.stream().anyMatch(it -> it.name().equals(name)))
+              .filter(hold -> hold.loss() == null)
+              .toList();
+      held.forEach(hold -> hold.abandon(loss));
+      return !held.isEmpty();
+    });
   }
 
   /**

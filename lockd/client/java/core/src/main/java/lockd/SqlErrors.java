@@ -68,10 +68,9 @@ final class SqlErrors {
     return FenceRefusal.of(error)
         .filter(refusal -> refusal != FenceRefusal.UNAVAILABLE)
         .filter(refusal -> !(error instanceof SQLNonTransientException))
-        .<SQLException>map(
-            refusal ->
-                new SQLNonTransientException(
-                    error.getMessage(), refusal.sqlState(), error.getErrorCode(), error))
+        .<SQLException>map(refusal ->
+            new SQLNonTransientException(
+                error.getMessage(), refusal.sqlState(), error.getErrorCode(), error))
         .orElse(error);
   }
 

@@ -83,161 +83,153 @@ final class Transactions {
 
   /** Runs a statement. {@code statement} is null for a write through a result set. */
   Object execute(Statement statement, SqlText sql, Action action) throws SQLException {
-    return exclusively(
-        () -> {
-          noteJpaTransaction();
-          boolean isUnderLock = isUnderLock();
-          if (sql.needsContext()) {
-            coverage.checkContext(open);
-          }
-          if (!isUnderLock) {
-            return executeWithoutLock(sql, action);
-          } else if (sql.beginsOrEnds() || isBegunBySql) {
-            throw new SQLNonTransientException(
-                "lockd cannot fence a transaction that SQL text begins or ends: use"
-                    + " setAutoCommit(false), commit() and rollback(), or "
-                    + SqlErrors.USE_A_LOGIN,
-                SqlErrors.INVALID_STATE);
-          } else if (sql.isOnly(SqlText.Kind.SETTINGS)) {
-            // SET TRANSACTION must precede every query, including the one that presents tickets.
-            return action.run();
-          } else if (sql.continuesAfterEnd() && dialect() == Dialect.POSTGRESQL) {
-            throw Coverage.Gap.AFTER_END.refusal();
-          } else if (sql.isOnly(SqlText.Kind.ROLLBACK_TO)) {
-            return rollback(sql.parts.get(0).savepoint(), action);
-          }
-          return connection.getAutoCommit()
-              ? autoCommit.execute(statement, sql, action)
-              : executeInTransaction(sql, action);
-        });
+    return exclusively(() -> {
+      noteJpaTransaction();
+      boolean isUnderLock = isUnderLock();
+      if (sql.needsContext()) {
+        coverage.checkContext(open);
+      }
+      if (!isUnderLock) {
+        return executeWithoutLock(sql, action);
+      } else if (sql.beginsOrEnds() || isBegunBySql) {
+        throw new SQLNonTransientException(
+            "lockd cannot fence a transaction that SQL text begins or ends: use"
+                + " setAutoCommit(false), commit() and rollback(), or "
+                + SqlErrors.USE_A_LOGIN,
+            SqlErrors.INVALID_STATE);
+      } else if (sql.isOnly(SqlText.Kind.SETTINGS)) {
+        // SET TRANSACTION must precede every query, including the one that presents tickets.
+        return action.run();
+      } else if (sql.continuesAfterEnd() && dialect() == Dialect.POSTGRESQL) {
+        throw Coverage.Gap.AFTER_END.refusal();
+      } else if (sql.isOnly(SqlText.Kind.ROLLBACK_TO)) {
+        return rollback(sql.parts.get(0).savepoint(), action);
+      }
+      return connection.getAutoCommit()
+          ? autoCommit.execute(statement, sql, action)
+          : executeInTransaction(sql, action);
+    });
   }
 
   /** Runs a prepared statement's batch, or a batch of these texts. */
   Object executeBatch(
       Statement statement, SqlText prepared, List<String> texts, boolean isLarge, Action action)
       throws SQLException {
-    return exclusively(
-        () -> {
-          SqlText sql = prepared;
-          if (!isUnderLock()) {
-            return execute(statement, sql, action);
-          }
-          MySqlBatches batches = new MySqlBatches(this, connection);
-          Dialect server = dialect();
-          List<SqlText> each = texts.stream().map(it -> new SqlText(it, server)).toList();
-          sql = each.stream().filter(SqlText::beginsOrEnds).findFirst().orElse(sql);
-          if (sql.beginsOrEnds()) {
-            return execute(statement, sql, action);
-          } else if (server != Dialect.MYSQL) {
-            return execute(statement, texts.isEmpty() ? sql : SqlText.ofBatch(texts), action);
-          } else if (each.stream().anyMatch(SqlText::mayEndTickets)) {
-            long[] counts = batches.executeOneByOne(statement, texts);
-            return isLarge ? counts : Arrays.stream(counts).mapToInt(it -> (int) it).toArray();
-          }
-          return execute(
-              statement,
-              sql,
-              sql.mayEndTickets() ? action : () -> batches.watch(action, autoCommit.isOpen()));
-        });
+    return exclusively(() -> {
+      SqlText sql = prepared;
+      if (!isUnderLock()) {
+        return execute(statement, sql, action);
+      }
+      MySqlBatches batches = new MySqlBatches(this, connection);
+      Dialect server = dialect();
+      List<SqlText> each = texts.stream().map(it -> new SqlText(it, server)).toList();
+      sql = each.stream().filter(SqlText::beginsOrEnds).findFirst().orElse(sql);
+      if (sql.beginsOrEnds()) {
+        return execute(statement, sql, action);
+      } else if (server != Dialect.MYSQL) {
+        return execute(statement, texts.isEmpty() ? sql : SqlText.ofBatch(texts), action);
+      } else if (each.stream().anyMatch(SqlText::mayEndTickets)) {
+        long[] counts = batches.executeOneByOne(statement, texts);
+        return isLarge ? counts : Arrays.stream(counts).mapToInt(it -> (int) it).toArray();
+      }
+      return execute(
+          statement,
+          sql,
+          sql.mayEndTickets() ? action : () -> batches.watch(action, autoCommit.isOpen()));
+    });
   }
 
   /** Keeps the caller's locks for a batch, which MyBatis for example sends only at the commit. */
   void addedToBatch() throws SQLException {
-    exclusively(
-        () -> {
-          ThreadLocks caller = client.threadLocks();
-          for (Binding binding : coverage.bindings()) {
-            if (!connection.getAutoCommit()) {
-              open.keep(binding, caller);
-            }
-          }
-          return null;
-        });
+    exclusively(() -> {
+      ThreadLocks caller = client.threadLocks();
+      for (Binding binding : coverage.bindings()) {
+        if (!connection.getAutoCommit()) {
+          open.keep(binding, caller);
+        }
+      }
+      return null;
+    });
   }
 
   Object commit() throws SQLException {
-    return exclusively(
-        () -> {
-          try {
-            if (mayHaveUnseenWrites()) {
-              // The driver's object may have written. Tickets also fence the statements before
-              // them.
-              presentIfInTransaction(SqlText.UNSEEN, () -> null);
-            }
-            open.beginCommit(coverage.bindings());
-          } catch (SQLException e) {
-            throw rolledBack(e);
-          }
-          boolean isCommitted = false;
-          try {
-            isCommitted = open.endTickets("COMMIT");
-            connection.commit();
-          } catch (SQLException e) {
-            if (!isCommitted) {
-              throw failedCommit(e);
-            }
-            discard();
-          } catch (RuntimeException | Error e) {
-            open.mayHaveCommitted();
-            throw e;
-          }
-          open.record(Outcome.COMMITTED);
-          forget();
-          return null;
-        });
+    return exclusively(() -> {
+      try {
+        if (mayHaveUnseenWrites()) {
+          // The driver's object may have written. Tickets also fence the statements before
+          // them.
+          presentIfInTransaction(SqlText.UNSEEN, () -> null);
+        }
+        open.beginCommit(coverage.bindings());
+      } catch (SQLException e) {
+        throw rolledBack(e);
+      }
+      boolean isCommitted = false;
+      try {
+        isCommitted = open.endTickets("COMMIT");
+        connection.commit();
+      } catch (SQLException e) {
+        if (!isCommitted) {
+          throw failedCommit(e);
+        }
+        discard();
+      } catch (RuntimeException | Error e) {
+        open.mayHaveCommitted();
+        throw e;
+      }
+      open.record(Outcome.COMMITTED);
+      forget();
+      return null;
+    });
   }
 
   Object rollback(Action action) throws SQLException {
-    return exclusively(
-        () -> {
-          if (open.isFenced()) {
-            return rollbackFenced();
-          }
-          forget();
-          return isDiscarded ? null : action.run();
-        });
+    return exclusively(() -> {
+      if (open.isFenced()) {
+        return rollbackFenced();
+      }
+      forget();
+      return isDiscarded ? null : action.run();
+    });
   }
 
   Object setSavepoint(Action action) throws SQLException {
     // A rollback to a savepoint ends the tickets presented after it in PostgreSQL, so present them
     // before the savepoint.
-    return exclusively(
-        () -> {
-          Object savepoint = presentIfInTransaction(SqlText.SAVEPOINT, action);
-          open.setSavepoint(savepoint);
-          return savepoint;
-        });
+    return exclusively(() -> {
+      Object savepoint = presentIfInTransaction(SqlText.SAVEPOINT, action);
+      open.setSavepoint(savepoint);
+      return savepoint;
+    });
   }
 
   Object rollback(Object savepoint, Action action) throws SQLException {
-    return exclusively(
-        () -> {
-          try {
-            Object result = watch(action);
-            open.rolledBackTo(savepoint);
-            return result;
-          } catch (RuntimeException | Error e) {
-            // The tickets may have ended. Presenting them again does no harm.
-            open.rolledBackTo(savepoint);
-            throw e;
-          }
-        });
+    return exclusively(() -> {
+      try {
+        Object result = watch(action);
+        open.rolledBackTo(savepoint);
+        return result;
+      } catch (RuntimeException | Error e) {
+        // The tickets may have ended. Presenting them again does no harm.
+        open.rolledBackTo(savepoint);
+        throw e;
+      }
+    });
   }
 
   Object setAutoCommit(boolean isOn) throws SQLException {
-    return exclusively(
-        () -> {
-          // JDBC commits the open transaction when autocommit is switched on.
-          if (isOn && (open.isFenced() || mayHaveUnseenWrites())) {
-            commit();
-          }
-          connection.setAutoCommit(isOn);
-          if (isOn) {
-            forget();
-          }
-          noteJpaTransaction();
-          return null;
-        });
+    return exclusively(() -> {
+      // JDBC commits the open transaction when autocommit is switched on.
+      if (isOn && (open.isFenced() || mayHaveUnseenWrites())) {
+        commit();
+      }
+      connection.setAutoCommit(isOn);
+      if (isOn) {
+        forget();
+      }
+      noteJpaTransaction();
+      return null;
+    });
   }
 
   /** Presents tickets before a query of the driver's own, which may take the snapshot. */
@@ -247,11 +239,10 @@ final class Transactions {
 
   /** Presents tickets before a use of a large object, which pgjdbc refuses in auto-commit. */
   Object useLargeObject(SqlText use, Action action) throws SQLException {
-    return exclusively(
-        () -> {
-          coverage.checkContext(open);
-          return presentIfInTransaction(use, action);
-        });
+    return exclusively(() -> {
+      coverage.checkContext(open);
+      return presentIfInTransaction(use, action);
+    });
   }
 
   /** Is {@link #lookUp} for a call in which only the drivers of this database make a query. */
@@ -261,19 +252,18 @@ final class Transactions {
 
   /** Presents tickets before the caller gets an object of the driver, as it needs for COPY. */
   Object unwrap(Action action, boolean canSend) throws SQLException {
-    return exclusively(
-        () -> {
-          if (canSend) {
-            coverage.checkContext(open);
-          }
-          if (canSend && isUnderLock() && connection.getAutoCommit()) {
-            throw Coverage.Gap.UNWRAPPED.refusal();
-          }
-          isUnwrapped |= canSend;
-          Object own = presentIfInTransaction(SqlText.UNSEEN, action);
-          open.expose();
-          return own;
-        });
+    return exclusively(() -> {
+      if (canSend) {
+        coverage.checkContext(open);
+      }
+      if (canSend && isUnderLock() && connection.getAutoCommit()) {
+        throw Coverage.Gap.UNWRAPPED.refusal();
+      }
+      isUnwrapped |= canSend;
+      Object own = presentIfInTransaction(SqlText.UNSEEN, action);
+      open.expose();
+      return own;
+    });
   }
 
   /** Runs any other call. Its error, such as one in a streamed result, may end the transaction. */
@@ -309,34 +299,32 @@ final class Transactions {
   }
 
   Object close() throws SQLException {
-    return exclusively(
-        () -> {
-          try (connection) {
-            try {
-              return open.isFenced() ? rollbackFenced() : null;
-            } finally {
-              retireIfNecessary();
-            }
-          } catch (SQLException e) {
-            // The server rolls back for a discarded connection, which is all that was asked for.
-            if (isDiscarded) {
-              return null;
-            }
-            throw e;
-          } finally {
-            forget();
-          }
-        });
+    return exclusively(() -> {
+      try (connection) {
+        try {
+          return open.isFenced() ? rollbackFenced() : null;
+        } finally {
+          retireIfNecessary();
+        }
+      } catch (SQLException e) {
+        // The server rolls back for a discarded connection, which is all that was asked for.
+        if (isDiscarded) {
+          return null;
+        }
+        throw e;
+      } finally {
+        forget();
+      }
+    });
   }
 
   Object abort(Action action) throws SQLException {
     // Abort without taking the mutex, because the purpose is to stop a running statement.
     action.run();
-    return exclusively(
-        () -> {
-          forget();
-          return null;
-        });
+    return exclusively(() -> {
+      forget();
+      return null;
+    });
   }
 
   private boolean isUnderLock() {

@@ -130,15 +130,14 @@ class BlockTest {
   @Test
   void lockThatLingersAfterItsJobIsNotInherited() throws Exception {
     Duration minute = Duration.ofMinutes(1);
-    client.withoutLocks(
-        () -> {
-          TimedLock run = TimedLock.tryAcquire(client, name, minute, minute).orElseThrow();
-          Callable<?> late = client.inherit(() -> put(1));
-          run.unlock();
-          client.close();
-          spawn(late).get();
-          assertEquals(0, run.guard().fencedTransactions());
-        });
+    client.withoutLocks(() -> {
+      TimedLock run = TimedLock.tryAcquire(client, name, minute, minute).orElseThrow();
+      Callable<?> late = client.inherit(() -> put(1));
+      run.unlock();
+      client.close();
+      spawn(late).get();
+      assertEquals(0, run.guard().fencedTransactions());
+    });
   }
 
   @Test
@@ -146,13 +145,12 @@ class BlockTest {
     Guard lost = lock.acquire();
     Callable<?> stale = client.inherit(() -> put(1));
     Callable<?> retry =
-        client.inherit(
-            () -> {
-              try (Guard next = lock.acquire()) {
-                assertFails("FN001", stale::call);
-                return put(2);
-              }
-            });
+        client.inherit(() -> {
+          try (Guard next = lock.acquire()) {
+            assertFails("FN001", stale::call);
+            return put(2);
+          }
+        });
     client.simulateLoss(name);
     try (Guard next = lock.acquire()) {
       assertFails("FN001", () -> put(3));

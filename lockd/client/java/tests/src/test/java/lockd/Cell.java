@@ -86,14 +86,13 @@ final class Cell implements AutoCloseable {
   /** Waits for a leader, and returns its index. */
   int leader() throws Exception {
     int[] leader = {-1};
-    Programs.until(
-        () -> {
-          Programs.Running status = Programs.start(program("lockd"), "status", "--config", config);
-          status.process().waitFor();
-          Matcher row = Pattern.compile("(?m)^(\\d) +\\S+ +leader").matcher(status.output());
-          leader[0] = row.find() ? Integer.parseInt(row.group(1)) - 1 : -1;
-          return leader[0] >= 0;
-        });
+    Programs.until(() -> {
+      Programs.Running status = Programs.start(program("lockd"), "status", "--config", config);
+      status.process().waitFor();
+      Matcher row = Pattern.compile("(?m)^(\\d) +\\S+ +leader").matcher(status.output());
+      leader[0] = row.find() ? Integer.parseInt(row.group(1)) - 1 : -1;
+      return leader[0] >= 0;
+    });
     return leader[0];
   }
 

@@ -25,14 +25,13 @@ final class DeadEnds implements AutoCloseable {
     for (int port : cell.ports) {
       ServerSocket socket = new ServerSocket(port, 50, InetAddress.getByName("127.0.0.2"));
       sockets.add(socket);
-      spawn(
-          () -> {
-            while (true) {
-              Socket accepted = socket.accept();
-              wereTried = true;
-              accepted.close();
-            }
-          });
+      spawn(() -> {
+        while (true) {
+          Socket accepted = socket.accept();
+          wereTried = true;
+          accepted.close();
+        }
+      });
     }
   }
 

@@ -86,12 +86,11 @@ class FailuresTest {
     try (ServerSocket mute = new ServerSocket(0, 1, InetAddress.getByName("127.0.0.1"))) {
       int port = mute.getLocalPort();
       Path config = Cell.shared().configWith(port);
-      spawn(
-          () -> {
-            while (true) {
-              mute.accept().close();
-            }
-          });
+      spawn(() -> {
+        while (true) {
+          mute.accept().close();
+        }
+      });
       String text = "127.0.0.1:" + port + ": the node is busy, or this is not a node's port";
       // On a busy machine, a short timeout can end before the first attempt has failed.
       String message = "";

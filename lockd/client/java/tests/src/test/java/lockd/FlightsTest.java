@@ -148,15 +148,12 @@ class FlightsTest {
                 "insert into writes (id, token) select %1$d, 1 from pg_advisory_xact_lock(%1$d)"
                     .formatted(order);
             var error =
-                Programs.spawn(
-                    () ->
-                        guard.call(
-                            () ->
-                                assertThrows(SQLException.class, () -> statement.execute(waits))));
-            Programs.until(
-                () ->
-                    !numbers(admin, "select 1 from pg_locks where not granted and objid = " + order)
-                        .isEmpty());
+                Programs.spawn(() ->
+                    guard.call(
+                        () -> assertThrows(SQLException.class, () -> statement.execute(waits))));
+            Programs.until(() ->
+                !numbers(admin, "select 1 from pg_locks where not granted and objid = " + order)
+                    .isEmpty());
             if (event.equals("cancel")) {
               statement.cancel();
             } else {
@@ -253,16 +250,15 @@ class FlightsTest {
     var pool = database.pool(1);
     pool.setJdbcUrl(database.url(port.port()) + options);
     fenced = client.fence(pool);
-    guard.call(
-        () -> {
-          try (Connection db = fenced.getConnection()) {
-            numbers(db, "select 1");
-          }
-          try (Connection db = fenced.getConnection()) {
-            work.run(db);
-          }
-          return null;
-        });
+    guard.call(() -> {
+      try (Connection db = fenced.getConnection()) {
+        numbers(db, "select 1");
+      }
+      try (Connection db = fenced.getConnection()) {
+        work.run(db);
+      }
+      return null;
+    });
   }
 
   private static List<Object> transcript(Connection db) throws Exception {

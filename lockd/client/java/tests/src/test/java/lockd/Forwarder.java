@@ -37,14 +37,13 @@ final class Forwarder implements AutoCloseable {
 
   private Forwarder(InetAddress front, int port, IntSupplier targets) throws IOException {
     server = new ServerSocket(port, 50, front);
-    Programs.spawn(
-        () -> {
-          while (true) {
-            Socket client = server.accept();
-            int target = targets.getAsInt();
-            Programs.spawn(() -> forward(client, target));
-          }
-        });
+    Programs.spawn(() -> {
+      while (true) {
+        Socket client = server.accept();
+        int target = targets.getAsInt();
+        Programs.spawn(() -> forward(client, target));
+      }
+    });
   }
 
   int port() {

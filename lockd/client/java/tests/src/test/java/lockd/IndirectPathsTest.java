@@ -83,13 +83,12 @@ class IndirectPathsTest {
     db.setAutoCommit(false);
     db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ);
     PreparedStatement statement = db.prepareStatement("select ?");
-    assertFenced(
-        () -> {
-          statement.setBlob(1, new ByteArrayInputStream(new byte[1]));
-          statement.execute();
-          statement.setBlob(1, firstRow(db, NEW_OBJECT).getBlob(1));
-          statement.execute();
-        });
+    assertFenced(() -> {
+      statement.setBlob(1, new ByteArrayInputStream(new byte[1]));
+      statement.execute();
+      statement.setBlob(1, firstRow(db, NEW_OBJECT).getBlob(1));
+      statement.execute();
+    });
     db.commit();
   }
 
@@ -104,11 +103,10 @@ class IndirectPathsTest {
             () -> statement.setObject(1, new SerialClob(new char[] {'x'})),
             () -> statement.setObject(1, new ByteArrayInputStream(new byte[1]), Types.BLOB));
     for (Executable setter : setters) {
-      assertFenced(
-          () -> {
-            setter.execute();
-            statement.execute();
-          });
+      assertFenced(() -> {
+        setter.execute();
+        statement.execute();
+      });
       db.commit();
     }
   }

@@ -81,14 +81,13 @@ class JpaTest {
 
   @Test
   void lockStaysHeldUntilTheCommitHasFlushed() throws Exception {
-    inTransaction(
-        entities -> {
-          underLock(() -> entities.persist(purchase()));
-          assertFalse(isFree());
-          // A transaction in between, such as one for an audit log, does not release the lock.
-          inUnlockedTransaction(inner -> assertEquals(null, inner.find(Purchase.class, order)));
-          assertFalse(isFree());
-        });
+    inTransaction(entities -> {
+      underLock(() -> entities.persist(purchase()));
+      assertFalse(isFree());
+      // A transaction in between, such as one for an audit log, does not release the lock.
+      inUnlockedTransaction(inner -> assertEquals(null, inner.find(Purchase.class, order)));
+      assertFalse(isFree());
+    });
     other.exclusive("orders/" + order).acquire().close();
     inUnlockedTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
   }
@@ -112,15 +111,14 @@ class JpaTest {
 
   @Test
   void innerTransactionDoesNotGetTheTicketOfTheOuterOne() {
-    inTransaction(
-        entities -> {
-          underLock(() -> entities.persist(purchase()));
-          var error =
-              assertThrows(
-                  RuntimeException.class,
-                  () -> inUnlockedTransaction(inner -> inner.persist(purchase())));
-          assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
-        });
+    inTransaction(entities -> {
+      underLock(() -> entities.persist(purchase()));
+      var error =
+          assertThrows(
+              RuntimeException.class,
+              () -> inUnlockedTransaction(inner -> inner.persist(purchase())));
+      assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
+    });
   }
 
   @Test
@@ -142,21 +140,20 @@ class JpaTest {
   @Test
   void outerTransactionOutlastsTheLocksOf200InnerOnes() {
     List<Guard> guards = new ArrayList<>();
-    inTransaction(
-        outer -> {
-          for (int i = 0; i < 200; i++) {
-            Purchase each = new Purchase();
-            each.id = Database.newOrder();
-            client.withoutLocks(() -> outer.find(Purchase.class, each.id));
-            try (Guard guard = client.exclusive("orders/" + each.id).tryAcquire().orElseThrow()) {
-              inTransaction(inner -> inner.persist(each));
-              guards.add(guard);
-            }
-          }
-          // Only Spring leads to the session, which reports that it has no changes.
-          assertEquals(kind == Style.WITHOUT_SPRING ? 200 : 0, client.threadLocks().pins.size());
-          underLock(() -> outer.persist(purchase()));
-        });
+    inTransaction(outer -> {
+      for (int i = 0; i < 200; i++) {
+        Purchase each = new Purchase();
+        each.id = Database.newOrder();
+        client.withoutLocks(() -> outer.find(Purchase.class, each.id));
+        try (Guard guard = client.exclusive("orders/" + each.id).tryAcquire().orElseThrow()) {
+          inTransaction(inner -> inner.persist(each));
+          guards.add(guard);
+        }
+      }
+      // Only Spring leads to the session, which reports that it has no changes.
+      assertEquals(kind == Style.WITHOUT_SPRING ? 200 : 0, client.threadLocks().pins.size());
+      underLock(() -> outer.persist(purchase()));
+    });
     // Each kept lock has also fenced the outer transaction.
     guards.forEach(
         it -> assertEquals(kind == Style.WITHOUT_SPRING ? 2 : 1, it.fencedTransactions()));

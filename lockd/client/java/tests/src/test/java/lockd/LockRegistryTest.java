@@ -67,13 +67,12 @@ class LockRegistryTest {
       String insert = "insert into writes (id, token) values (?, ?)";
       Lock lock = registry.obtain(order);
       new TransactionTemplate(new DataSourceTransactionManager(fenced))
-          .executeWithoutResult(
-              status -> {
-                lock.lock();
-                jdbc.update(insert, order, 1);
-                lock.unlock();
-                assertFalse(CompletableFuture.supplyAsync(lock::tryLock).join());
-              });
+          .executeWithoutResult(status -> {
+            lock.lock();
+            jdbc.update(insert, order, 1);
+            lock.unlock();
+            assertFalse(CompletableFuture.supplyAsync(lock::tryLock).join());
+          });
       NoLockTest.assertNoLock(() -> jdbc.update(insert, order, 0));
       var error =
           assertThrows(

@@ -175,13 +175,12 @@ class LocksTest {
     assertFalse(Thread.interrupted());
     until(() -> !cell.hasWaiter("interrupt"));
 
-    spawn(
-        () -> {
-          interrupt.call();
-          cell.awaitWaiter("interrupt");
-          taken.close();
-          return null;
-        });
+    spawn(() -> {
+      interrupt.call();
+      cell.awaitWaiter("interrupt");
+      taken.close();
+      return null;
+    });
     lock.lock();
     lock.unlock();
     assertTrue(Thread.interrupted());
@@ -194,12 +193,11 @@ class LocksTest {
     assertFails(Code.DEADLOCK, "this thread holds it already", lock::acquire);
     assertEquals(Optional.empty(), lock.tryAcquire());
     guard.detach();
-    spawn(
-        () -> {
-          cell.awaitWaiter("self");
-          guard.close();
-          return null;
-        });
+    spawn(() -> {
+      cell.awaitWaiter("self");
+      guard.close();
+      return null;
+    });
     assertTrue(lock.acquire().token() > guard.token());
   }
 
@@ -207,11 +205,10 @@ class LocksTest {
   void cycleOfWaitsIsRefused() throws Exception {
     Guard first = client.exclusive("cycle/1").acquire();
     Future<Guard> rival =
-        spawn(
-            () -> {
-              other.exclusive("cycle/2").acquire();
-              return other.exclusive("cycle/1").acquire();
-            });
+        spawn(() -> {
+          other.exclusive("cycle/2").acquire();
+          return other.exclusive("cycle/1").acquire();
+        });
     cell.awaitWaiter("cycle/1");
     assertFails(Code.DEADLOCK, "cycle/1", client.exclusive("cycle/2")::acquire);
     first.close();

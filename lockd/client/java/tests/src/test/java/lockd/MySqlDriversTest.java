@@ -176,15 +176,14 @@ class MySqlDriversTest {
         batch.addBatch(insert.formatted(base + row));
       }
       Future<?> closesCycle =
-          Programs.spawn(
-              () -> {
-                String running = "select 1 from information_schema.processlist where info = '%s'";
-                String blocked = running.formatted(insert.formatted(base + 10));
-                Programs.until(() -> !numbers(watcher, blocked).isEmpty());
-                send(rival, insert.formatted(base + 1));
-                rival.rollback();
-                return null;
-              });
+          Programs.spawn(() -> {
+            String running = "select 1 from information_schema.processlist where info = '%s'";
+            String blocked = running.formatted(insert.formatted(base + 10));
+            Programs.until(() -> !numbers(watcher, blocked).isEmpty());
+            send(rival, insert.formatted(base + 1));
+            rival.rollback();
+            return null;
+          });
       var error = assertThrows(BatchUpdateException.class, batch::executeBatch);
       closesCycle.get();
       assertTrue(Arrays.stream(error.getUpdateCounts()).allMatch(it -> it == EXECUTE_FAILED));

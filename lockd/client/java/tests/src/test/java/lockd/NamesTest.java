@@ -132,11 +132,10 @@ class NamesTest {
     for (var fault : faults.entrySet()) {
       var builder =
           Cell.shared().builder().lookup(fault.getValue()).timeout(Duration.ofMillis(500));
-      until(
-          () ->
-              assertFails(Code.UNAVAILABLE, "cannot connect", builder::connect)
-                  .getMessage()
-                  .contains(fault.getKey()));
+      until(() ->
+          assertFails(Code.UNAVAILABLE, "cannot connect", builder::connect)
+              .getMessage()
+              .contains(fault.getKey()));
     }
   }
 

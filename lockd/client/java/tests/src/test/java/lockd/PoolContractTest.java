@@ -237,15 +237,14 @@ class PoolContractTest {
       List<Callable<Void>> tasks = new ArrayList<>();
       Guard guard = client.exclusive(ended).acquire();
       try (guard) {
-        guard.call(
-            () -> {
-              Callable<Void> task = this::runSteps;
-              tasks.add(kind.equals("afterlend(") ? client.lend(task) : client.inherit(task));
-              if (kind.equals("afterfail(")) {
-                throw new IOException("the block's own error");
-              }
-              return kind.equals("afterloss(") && client.simulateLoss(ended);
-            });
+        guard.call(() -> {
+          Callable<Void> task = this::runSteps;
+          tasks.add(kind.equals("afterlend(") ? client.lend(task) : client.inherit(task));
+          if (kind.equals("afterfail(")) {
+            throw new IOException("the block's own error");
+          }
+          return kind.equals("afterloss(") && client.simulateLoss(ended);
+        });
       } catch (IOException | LockLostException e) {
         assertTrue(kind.equals("afterfail(") || kind.equals("afterloss("), e.toString());
       }

@@ -99,22 +99,21 @@ class PoolTest {
     for (int i = 0; i <= WORKERS; i++) {
       boolean locks = i < WORKERS;
       threads.add(
-          spawn(
-              () -> {
-                try {
-                  while (!isDone.getAsBoolean() && !hasEnded.get()) {
-                    int order = orders.get(ThreadLocalRandom.current().nextInt(orders.size()));
-                    if (locks) {
-                      writeUnderLock(source, order);
-                    } else {
-                      writeWithoutLock(source, order);
-                    }
-                  }
-                  return null;
-                } finally {
-                  hasEnded.set(true);
+          spawn(() -> {
+            try {
+              while (!isDone.getAsBoolean() && !hasEnded.get()) {
+                int order = orders.get(ThreadLocalRandom.current().nextInt(orders.size()));
+                if (locks) {
+                  writeUnderLock(source, order);
+                } else {
+                  writeWithoutLock(source, order);
                 }
-              }));
+              }
+              return null;
+            } finally {
+              hasEnded.set(true);
+            }
+          }));
     }
     for (Future<?> thread : threads) {
       thread.get();

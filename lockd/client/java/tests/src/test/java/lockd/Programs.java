@@ -40,13 +40,12 @@ final class Programs {
 
     /** Waits until the output contains {@code text}, and returns the output. */
     String await(String text) throws Exception {
-      until(
-          () -> {
-            boolean wasAlive = process.isAlive();
-            boolean isFound = output().contains(text);
-            assertTrue(isFound || wasAlive, "ended without `" + text + "`:\n" + output());
-            return isFound;
-          });
+      until(() -> {
+        boolean wasAlive = process.isAlive();
+        boolean isFound = output().contains(text);
+        assertTrue(isFound || wasAlive, "ended without `" + text + "`:\n" + output());
+        return isFound;
+      });
       return output();
     }
 

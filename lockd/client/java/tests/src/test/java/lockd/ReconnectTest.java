@@ -31,16 +31,15 @@ class ReconnectTest {
     try (ServerSocket frozen = new ServerSocket(0, 50, InetAddress.getByName("127.0.0.1"));
         Forwarder balancer =
             new Forwarder(() -> attempts.get() < 8 ? frozen.getLocalPort() : leader)) {
-      spawn(
-          () -> {
-            while (true) {
-              Socket socket = frozen.accept();
-              open.add(socket);
-              spawn(() -> ignore(socket, open));
-              mostOpen.accumulateAndGet(open.size(), Math::max);
-              attempts.incrementAndGet();
-            }
-          });
+      spawn(() -> {
+        while (true) {
+          Socket socket = frozen.accept();
+          open.add(socket);
+          spawn(() -> ignore(socket, open));
+          mostOpen.accumulateAndGet(open.size(), Math::max);
+          attempts.incrementAndGet();
+        }
+      });
       cell.builder().config(cell.configWith(balancer.port())).connect().close();
       // The end of a dropped attempt may arrive after the start of later ones.
       assertTrue(mostOpen.get() > 1 && mostOpen.get() < 8, mostOpen + " attempts at a time");

@@ -39,15 +39,14 @@ class RevocationTest {
       cell.revoke("client");
       Lockd.Builder builder = cell.builder();
       long[] seconds = {0};
-      Programs.until(
-          () -> {
-            try {
-              builder.timeout(Duration.ofSeconds(++seconds[0])).connect().close();
-              return false;
-            } catch (LockdException e) {
-              return e.code() == Code.REFUSED && e.getMessage().contains("revoked");
-            }
-          });
+      Programs.until(() -> {
+        try {
+          builder.timeout(Duration.ofSeconds(++seconds[0])).connect().close();
+          return false;
+        } catch (LockdException e) {
+          return e.code() == Code.REFUSED && e.getMessage().contains("revoked");
+        }
+      });
     }
   }
 
@@ -71,9 +70,8 @@ class RevocationTest {
       CompletableFuture<LockLostException> loss = new CompletableFuture<>();
       Guard guard = client.exclusive(name).acquire().onLost(loss::complete);
       Future<LockdException> waiter =
-          spawn(
-              () ->
-                  assertFails(Code.REFUSED, "revoked", client.exclusive(name + "/busy")::acquire));
+          spawn(() ->
+              assertFails(Code.REFUSED, "revoked", client.exclusive(name + "/busy")::acquire));
       cell.awaitWaiter(name + "/busy");
 
       cell.revoke(name);

@@ -284,15 +284,14 @@ class ShedLockTest {
 
   @Test
   void staleRunThatRequestsItsLockAgainStaysRefused() throws Exception {
-    client.withoutLocks(
-        () -> {
-          lock(client, Duration.ZERO).orElseThrow();
-          client.simulateLoss("orders/" + order);
-          SimpleLock again = lock(client, Duration.ZERO).orElseThrow();
-          assertIsStale();
-          again.unlock();
-          assertIsStale();
-        });
+    client.withoutLocks(() -> {
+      lock(client, Duration.ZERO).orElseThrow();
+      client.simulateLoss("orders/" + order);
+      SimpleLock again = lock(client, Duration.ZERO).orElseThrow();
+      assertIsStale();
+      again.unlock();
+      assertIsStale();
+    });
   }
 
   @Test

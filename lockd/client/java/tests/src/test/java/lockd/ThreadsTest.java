@@ -155,12 +155,11 @@ class ThreadsTest {
       for (int i = 0; i < THREADS; i++) {
         LockRequest lock = client.exclusive("crowd/" + i % 100);
         threads.add(
-            spawn(
-                () -> {
-                  start.await();
-                  lock.acquire().close();
-                  return null;
-                }));
+            spawn(() -> {
+              start.await();
+              lock.acquire().close();
+              return null;
+            }));
       }
       start.countDown();
       for (Future<?> thread : threads) {

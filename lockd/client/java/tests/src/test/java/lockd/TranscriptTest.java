@@ -114,12 +114,11 @@ class TranscriptTest {
     Session.Call call = session.acquire(now, fields.bool(false).bool(false).number(0).number(0));
     calls.put(id, call);
     call.outcome.thenAccept(outcome -> report(id, outcome));
-    call.loss.thenAccept(
-        loss -> {
-          if (loss.reason() == Reason.BROKEN) {
-            events.add("broken " + id);
-          }
-        });
+    call.loss.thenAccept(loss -> {
+      if (loss.reason() == Reason.BROKEN) {
+        events.add("broken " + id);
+      }
+    });
   }
 
   private void report(String id, Frame.Outcome outcome) {

@@ -118,11 +118,10 @@ class UnguardedTest {
       spawn(client.withoutLocks(() -> client.lend(() -> put(fenced, 3)))).get();
       assertEquals(2, guard.fencedTransactions());
       late =
-          client.lend(
-              () -> {
-                client.withoutLocks(() -> put(fenced, 4));
-                return assertFails("withoutLocks", () -> put(fenced, 0));
-              });
+          client.lend(() -> {
+            client.withoutLocks(() -> put(fenced, 4));
+            return assertFails("withoutLocks", () -> put(fenced, 0));
+          });
     }
     assertEquals(Outcome.COMMITTED, Outcome.of((Throwable) spawn(late).get()));
     client.withoutLocks(() -> put(fenced, 5));
@@ -133,13 +132,12 @@ class UnguardedTest {
   void lockThatIsTakenAgainInWithoutLocksIsPresented() throws Exception {
     ReentrantView view = lock.asLock();
     view.lock();
-    client.withoutLocks(
-        () -> {
-          put(fenced, 1);
-          view.lock();
-          put(fenced, 2);
-          view.unlock();
-        });
+    client.withoutLocks(() -> {
+      put(fenced, 1);
+      view.lock();
+      put(fenced, 2);
+      view.unlock();
+    });
     assertEquals(1, view.guard().fencedTransactions());
   }
 

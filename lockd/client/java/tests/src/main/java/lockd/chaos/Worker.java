@@ -49,11 +49,10 @@ public final class Worker {
   /** Runs until the second line of input, or its end. The first line locates the record. */
   public static void main(String[] arguments) throws Exception {
     // If one task cannot record its actions in the history, all tasks must stop.
-    Thread.setDefaultUncaughtExceptionHandler(
-        (thread, error) -> {
-          error.printStackTrace();
-          Runtime.getRuntime().halt(1);
-        });
+    Thread.setDefaultUncaughtExceptionHandler((thread, error) -> {
+      error.printStackTrace();
+      Runtime.getRuntime().halt(1);
+    });
     if (List.of(arguments).equals(List.of("--hold"))) {
       Holders.serve();
       return;
