@@ -13,12 +13,30 @@
 
   <properties>
     <module.name>lockd.tests</module.name>
-    <spring-boot.version>4.2.0</spring-boot.version>
-    <mybatis.version>3.5.19</mybatis.version>
+    <spring-boot.version>4.2.1</spring-boot.version>
+    <mybatis.version>3.6.0</mybatis.version>
+    <!-- These releases are newer than Spring Boot's choice. -->
+    <flyway.version>13.15.0</flyway.version>
+    <mariadb.version>4.0.0</mariadb.version>
   </properties>
 
   <dependencyManagement>
     <dependencies>
+      <dependency>
+        <groupId>org.mariadb.jdbc</groupId>
+        <artifactId>mariadb-java-client</artifactId>
+        <version>${mariadb.version}</version>
+      </dependency>
+      <dependency>
+        <groupId>org.flywaydb</groupId>
+        <artifactId>flyway-core</artifactId>
+        <version>${flyway.version}</version>
+      </dependency>
+      <dependency>
+        <groupId>org.flywaydb</groupId>
+        <artifactId>flyway-mysql</artifactId>
+        <version>${flyway.version}</version>
+      </dependency>
       <dependency>
         <groupId>org.junit</groupId>
         <artifactId>junit-bom</artifactId>
@@ -143,6 +161,8 @@
         <spring-boot.version>3.2.0</spring-boot.version>
         <shedlock.version>5.0.0</shedlock.version>
         <mybatis.version>3.5.0</mybatis.version>
+        <flyway.version>9.22.3</flyway.version>
+        <mariadb.version>2.7.6</mariadb.version>
       </properties>
       <dependencyManagement>
         <dependencies>
@@ -150,11 +170,6 @@
             <groupId>org.postgresql</groupId>
             <artifactId>postgresql</artifactId>
             <version>42.2.29</version>
-          </dependency>
-          <dependency>
-            <groupId>org.mariadb.jdbc</groupId>
-            <artifactId>mariadb-java-client</artifactId>
-            <version>2.7.6</version>
           </dependency>
           <dependency>
             <groupId>com.mysql</groupId>

@@ -171,7 +171,7 @@ class ManualTest {
     <project>
       <modelVersion>4.0.0</modelVersion>
       <groupId>shop</groupId><artifactId>shop</artifactId><version>1</version>
-      <properties><maven.compiler.release>17</maven.compiler.release></properties>
+      <properties><maven.compiler.release>25</maven.compiler.release></properties>
       <dependencies>
         %s
         <dependency>
