@@ -217,7 +217,7 @@ func newAcquire(kind wire.Kind, names []string, options []Option) (*acquisition,
 	if len(names) < 1 || len(names) > maxWants {
 		return nil, errorf(ErrInvalid, "one call must name 1 to %d locks, not %d", maxWants, len(names))
 	}
-	request := &acquisition{Acquire: wire.Acquire{Kind: kind, Wait: wire.Forever, Ticket: true}}
+	request := &acquisition{Kind: kind, Wait: wire.Forever, Ticket: true}
 	var err error
 	for _, name := range names {
 		err = cmp.Or(err, checkName("a lock's name", name))

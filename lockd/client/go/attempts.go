@@ -76,7 +76,7 @@ func (s *searcher) search(ctx context.Context) (*link, error) {
 		if s.suspect != nil {
 			first = 0 // the gate delays the attempts to the leader
 		}
-		s.spawn(func() { s.repeat(ctx, to, first*attemptInterval, period*attemptInterval) })
+		s.running.Go(func() { s.repeat(ctx, to, first*attemptInterval, period*attemptInterval) })
 	}
 	select {
 	case l := <-s.found:
@@ -84,14 +84,6 @@ func (s *searcher) search(ctx context.Context) (*link, error) {
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
 	}
-}
-
-func (s *searcher) spawn(task func()) {
-	s.running.Add(1)
-	go func() {
-		defer s.running.Done()
-		task()
-	}()
 }
 
 // repeat starts an attempt in every period, and sooner if the latest attempt has failed.
@@ -104,7 +96,7 @@ func (s *searcher) repeat(ctx context.Context, to route, delay, period time.Dura
 			continue
 		}
 		failed, next := make(chan struct{}), time.Now().Add(period)
-		s.spawn(func() {
+		s.running.Go(func() {
 			if l, err := s.reach(ctx, to); !s.report(ctx, to, l, err) {
 				close(failed)
 			}
@@ -141,8 +133,8 @@ func (s *searcher) reach(ctx context.Context, to route) (*link, error) {
 	}
 	l, err := s.greetInTurn(ctx, to)
 	relay := route{to.address, true}
-	var leader redirect
-	switch isRedirect := errors.As(err, &leader); {
+	leader, isRedirect := errors.AsType[redirect](err)
+	switch {
 	case err == nil || err == errHeldBack || to.relay:
 		return l, err
 	case isRedirect && leader == "", errors.Is(err, ErrRefused), errors.Is(err, errUnreachable):
@@ -152,7 +144,7 @@ func (s *searcher) reach(ctx context.Context, to route) (*link, error) {
 		return s.greetInTurn(ctx, relay)
 	case s.isGated() && s.gate.IsLeader(string(leader)):
 		// The follower is asked again meanwhile, since it may be about to elect another leader.
-		s.spawn(func() {
+		s.running.Go(func() {
 			l, err := s.greetInTurn(ctx, relay)
 			s.report(ctx, relay, l, err)
 		})

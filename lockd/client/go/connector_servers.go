@@ -53,7 +53,7 @@ func identify(ctx context.Context, c *wrappedConn) (server, error) {
 		}
 	}
 	if postgres {
-		return &postgresServer{conn: c, postgresLink: postgresLink{untraced: untraced, pgx: pgx}}, nil
+		return &postgresServer{conn: c, untraced: untraced, pgx: pgx}, nil
 	}
 	return &mysqlServer{conn: c, untraced: untraced}, nil
 }

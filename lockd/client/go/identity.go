@@ -197,7 +197,7 @@ func readFile(path string) (data []byte, err error) {
 		defer file.Close()
 		data, err = io.ReadAll(io.LimitReader(file, maxFileBytes+1))
 	}
-	if withPath := (*fs.PathError)(nil); errors.As(err, &withPath) {
+	if withPath, ok := errors.AsType[*fs.PathError](err); ok {
 		return nil, withPath.Err
 	}
 	if len(data) > maxFileBytes {

@@ -153,10 +153,10 @@ func (c *Client) exchangeGreetings(l *link, cell wire.Cell) error {
 // classifyTLS marks the TLS errors that a retry with the same certificates would repeat, and adds
 // an explanation if the connection was closed during the initial Hello/Welcome exchange.
 func classifyTLS(err error) error {
-	if untrusted := (*tls.CertificateVerificationError)(nil); errors.As(err, &untrusted) {
+	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		return errorf(ErrRefused, "the node is not trusted; check `ca` and `nodes`: %w", err)
 	}
-	if alert := (*net.OpError)(nil); errors.As(err, &alert) && alert.Op == "remote error" {
+	if alert, ok := errors.AsType[*net.OpError](err); ok && alert.Op == "remote error" {
 		return errorf(ErrRefused, "the node rejects this client; check `certificate`: %w", err)
 	}
 	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {

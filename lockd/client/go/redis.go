@@ -108,9 +108,9 @@ func idleConnections(client any) uint64 {
 
 // isBroken reports whether an error shows that the peer has closed an established connection.
 func isBroken(err error) bool {
-	var failed *net.OpError
+	failed, ok := errors.AsType[*net.OpError](err)
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
-		errors.As(err, &failed) && failed.Op != "dial" && !failed.Timeout()
+		ok && failed.Op != "dial" && !failed.Timeout()
 }
 
 // redisHookedConn describes *redis.Conn with its hooks.

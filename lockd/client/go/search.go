@@ -37,11 +37,7 @@ func (c *Client) run(ctx context.Context, id *identity) {
 	for {
 		if l := c.reconnect(ctx, id, last); l != nil {
 			last, adoptedAt = l.route, time.Now()
-			serving.Add(1)
-			go func() {
-				defer serving.Done()
-				c.serve(ctx, l)
-			}()
+			serving.Go(func() { c.serve(ctx, l) })
 		}
 		// Do not dial in a tight loop if a node greets and then drops every connection.
 		if c.awaitSearch(ctx); time.Since(adoptedAt) > maxSearchDelay {

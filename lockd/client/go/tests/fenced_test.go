@@ -206,8 +206,8 @@ func TestConnectionThatBreaksAtTheCommitGivesAnUnknownOutcome(t *testing.T) {
 	err := lockd.FencedPgx(t.Context(), lock, conn, func(ctx context.Context, tx pgx.Tx) error {
 		return failure(tx.Exec(ctx, entry(-order, lock.Token())))
 	})
-	var cause *pgconn.PgError
-	equal(t, errors.As(err, &cause) && cause.Code == "FN002", true)
+	cause, ok := errors.AsType[*pgconn.PgError](err)
+	equal(t, ok && cause.Code == "FN002", true)
 
 	db := openConnector(t, lockd.NewConnector(stdlib.GetConnector(*config)))
 	for _, err := range []error{

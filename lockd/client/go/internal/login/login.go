@@ -221,12 +221,11 @@ func decode(text string) string {
 
 func inDSN(value string) (users []user, isReadable bool) {
 	head := value[:strings.LastIndex(value, "/")]
-	at := strings.LastIndex(head, "@")
-	if at < 0 {
+	credentials, address, ok := strings.CutLast(head, "@")
+	if !ok {
 		return nil, false
 	}
-	name, _, _ := strings.Cut(head[:at], ":")
-	address := head[at+1:]
+	name, _, _ := strings.Cut(credentials, ":")
 	isAddress := address == "" || address == "tcp" || address == "unix" ||
 		strings.HasSuffix(address, ")")
 	return []user{{0, name}}, isAddress && !notBare.MatchString(name)

@@ -89,10 +89,10 @@ func parseAcquire(words []string) *wire.Acquire {
 		a.Wait = millis(words[1])
 	}
 	for _, word := range words[3:] {
-		at := strings.LastIndex(word, ":")
-		want := wire.Want{Lock: word[:at], Shared: word[at+1:] == "shared"}
-		if !want.Shared && word[at+1:] != "exclusive" {
-			want.Permits = uint32(number(word[at+1:]))
+		lock, mode, _ := strings.CutLast(word, ":")
+		want := wire.Want{Lock: lock, Shared: mode == "shared"}
+		if !want.Shared && mode != "exclusive" {
+			want.Permits = uint32(number(mode))
 		}
 		a.Wants = append(a.Wants, want)
 	}
