@@ -172,7 +172,7 @@ impl Membership {
     /// Encodes the membership for a stop entry or a record on disk.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let encoded = postcard::to_allocvec(self);
+        let encoded = postcard::to_vec(self);
         encoded
             .expect("data made of numbers, bytes and sequences has an encoding")
             .into()

@@ -264,8 +264,8 @@ pub enum DecodeError {
     #[error("message of {bytes} bytes; at most {MESSAGE_BYTES_MAX} are allowed")]
     TooLong { bytes: usize },
     /// The bytes are not a valid encoding of a message.
-    #[error("malformed message: {0}")]
-    Malformed(postcard::Error),
+    #[error("malformed message: {0:?}")]
+    Malformed(postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>),
     /// The input has trailing bytes after the end of the message.
     #[error("malformed message: {bytes} bytes follow the end of the message")]
     Trailing { bytes: usize },
@@ -275,8 +275,7 @@ impl Message {
     /// Appends the encoded message. A message that a replica gave out is never longer than
     /// [`MESSAGE_BYTES_MAX`].
     pub fn encode(&self, into: &mut Vec<u8>) {
-        let writer = std::mem::take(into);
-        *into = postcard::to_extend(self, writer)
+        postcard::to_extend(self, into)
             .expect("data made of numbers, bytes and sequences has an encoding");
     }
 

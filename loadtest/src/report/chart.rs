@@ -3,7 +3,7 @@
 //!
 //! Plotting libraries hard-code colours and sizes in the drawing, and have no tooltips.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Size of a plot, in SVG user units.
 const WIDTH: f64 = 560.0;
@@ -227,7 +227,7 @@ fn at(value: f64) -> String {
 impl Plot {
     /// Renders the plot with its title and legend.
     #[must_use]
-    pub fn markup(&self) -> Markup {
+    pub fn markup(&self) -> Html {
         html! {
             figure {
                 figcaption { (self.title) }
@@ -255,7 +255,7 @@ impl Plot {
         HEIGHT - BOTTOM - self.y.share(value) * (HEIGHT - TOP - BOTTOM)
     }
 
-    fn grid(&self) -> Markup {
+    fn grid(&self) -> Html {
         let (below, end) = (HEIGHT - BOTTOM, WIDTH - RIGHT);
         html! {
             g.axis {
@@ -275,7 +275,7 @@ impl Plot {
         }
     }
 
-    fn mark(&self, mark: &Mark) -> Markup {
+    fn mark(&self, mark: &Mark) -> Html {
         let x = self.x(mark.x);
         html! {
             g.mark {
@@ -286,7 +286,7 @@ impl Plot {
         }
     }
 
-    fn line(&self, line: &Line) -> Markup {
+    fn line(&self, line: &Line) -> Html {
         let mut path = String::new();
         for (index, point) in line.points.iter().enumerate() {
             let command = if index == 0 { 'M' } else { 'L' };
@@ -335,7 +335,7 @@ pub struct Bars {
 impl Bars {
     /// Renders the bars with their title.
     #[must_use]
-    pub fn markup(&self) -> Markup {
+    pub fn markup(&self) -> Html {
         let height = BAR * self.bars.len() as f64 + 4.0;
         let length = |bar: &Bar| bar.parts.iter().map(|(length, ..)| length).sum::<f64>();
         let longest = self.bars.iter().map(length).fold(0.0, f64::max);
@@ -363,7 +363,7 @@ impl Bars {
     }
 }
 
-fn draw_bar(bar: &Bar, top: f64, unit: f64) -> Markup {
+fn draw_bar(bar: &Bar, top: f64, unit: f64) -> Html {
     let mut x = BAR_LEFT;
     let mut parts = Vec::new();
     for (length, style, title) in &bar.parts {

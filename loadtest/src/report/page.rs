@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::chart::short;
 use super::results::{self, Measured, Results};
@@ -30,7 +30,7 @@ pub fn html(results: &Results) -> String {
                 meta name="color-scheme" content="light dark";
                 meta http-equiv="Content-Security-Policy" content=(POLICY);
                 title { "loadtest: " (subject(results)) }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 main {
@@ -68,7 +68,7 @@ fn searches(results: &Results) -> impl Iterator<Item = &Search> {
     results.rounds().filter_map(|round| round.search.as_ref())
 }
 
-fn head(results: &Results) -> Markup {
+fn head(results: &Results) -> Html {
     let times: BTreeSet<&str> = results.rounds().map(|it| it.measured_at.as_str()).collect();
     let cycles: u64 = results.rounds().map(|round| round.cycles).sum();
     html! {
@@ -88,7 +88,7 @@ fn head(results: &Results) -> Markup {
 }
 
 /// Renders the violations, outages and errors, and warnings about unreliable measurements.
-fn verdict(results: &Results) -> Markup {
+fn verdict(results: &Results) -> Html {
     let violations = results.violations();
     let saturated = results
         .rounds()
@@ -171,7 +171,7 @@ fn stories(measured: &Measured) -> Vec<String> {
     measured.rounds.iter().flat_map(of_round).collect()
 }
 
-fn section(results: &Results, workload: &str) -> Markup {
+fn section(results: &Results, workload: &str) -> Html {
     let measured = results.measured.iter();
     let measured: Vec<&Measured> = measured.filter(|it| it.key.workload == workload).collect();
     let plots = plots::of_workload(&measured, &plots::drivers(results));
@@ -195,7 +195,7 @@ fn metrics(measured: &Measured) -> Vec<NamedValue> {
         .map_or_else(Vec::new, Report::metrics)
 }
 
-fn table_of_metrics(measured: &[&Measured]) -> Markup {
+fn table_of_metrics(measured: &[&Measured]) -> Html {
     let names = measured.iter().map(|it| metrics(it));
     let names = names.max_by_key(Vec::len).unwrap_or_default();
     html! {
@@ -221,7 +221,7 @@ fn table_of_metrics(measured: &[&Measured]) -> Markup {
     }
 }
 
-fn table(measured: &[&Measured]) -> Markup {
+fn table(measured: &[&Measured]) -> Html {
     let has_grants = measured.iter().any(|it| it.grant_is_in.is_some());
     let has_notes = measured.iter().any(|it| !notes(it).is_empty());
     html! {
@@ -242,7 +242,7 @@ fn table(measured: &[&Measured]) -> Markup {
     }
 }
 
-fn row(measured: &Measured, has_notes: bool) -> Markup {
+fn row(measured: &Measured, has_notes: bool) -> Html {
     let latency = |of: fn(&Report) -> f64| {
         let spread = measured.spread(|round| Some(of(round)));
         with_range(spread, milliseconds)
@@ -284,7 +284,7 @@ fn row(measured: &Measured, has_notes: bool) -> Markup {
     }
 }
 
-fn service(measured: &Measured) -> Markup {
+fn service(measured: &Measured) -> Html {
     html! {
         (measured.key.driver)
         @if let Some(version) = &measured.peer_version { small { (version) } }
@@ -292,7 +292,7 @@ fn service(measured: &Measured) -> Markup {
 }
 
 /// Renders a median, and its range if the rounds differ.
-fn with_range(spread: Option<results::Spread>, text: impl Fn(f64) -> String) -> Markup {
+fn with_range(spread: Option<results::Spread>, text: impl Fn(f64) -> String) -> Html {
     html! {
         @if let Some(spread) = spread {
             (text(spread.median))
@@ -356,7 +356,7 @@ fn sum_of(measured: &Measured, of: fn(&Report) -> Option<u64>) -> u64 {
 }
 
 /// Renders the machine and the software versions of the measurement.
-fn environment(results: &Results) -> Markup {
+fn environment(results: &Results) -> Html {
     let Some(round) = results.rounds().next() else {
         return html! {};
     };
@@ -415,7 +415,7 @@ fn environment(results: &Results) -> Markup {
 }
 
 /// Renders the section that explains the metrics.
-fn reading() -> Markup {
+fn reading() -> Html {
     html! {
         section.reading {
             h2 { "How to read this" }

@@ -1,6 +1,6 @@
 //! Chooses and builds the plots for a workload.
 
-use maud::Markup;
+use maud::Html;
 
 use super::chart::{Axis, Bar, Bars, Line, Mark, Plot, Point, short};
 use super::results::{Measured, Results, Spread};
@@ -25,7 +25,7 @@ pub fn drivers(results: &Results) -> Vec<&str> {
 
 /// Builds the plots for the measurements of one workload.
 #[must_use]
-pub fn of_workload(measured: &[&Measured], drivers: &[&str]) -> Vec<Markup> {
+pub fn of_workload(measured: &[&Measured], drivers: &[&str]) -> Vec<Html> {
     let style = |measured: &Measured| {
         let mut places = drivers.iter();
         let place = places.position(|driver| *driver == measured.key.driver);
@@ -66,7 +66,7 @@ fn name(measured: &Measured) -> String {
     }
 }
 
-fn throughput(measured: &[(usize, &Measured)]) -> Markup {
+fn throughput(measured: &[(usize, &Measured)]) -> Html {
     let bar = |(style, measured): &(usize, &Measured)| {
         let cycles = measured.spread(|it| Some(it.cycles_per_s));
         let cycles = cycles.unwrap_or(Spread {
@@ -99,7 +99,7 @@ fn range(spread: Spread, unit: &str, text: impl Fn(f64) -> String) -> String {
     }
 }
 
-fn against_clients(measured: &[(usize, &Measured)], clients: &[u64]) -> Vec<Markup> {
+fn against_clients(measured: &[(usize, &Measured)], clients: &[u64]) -> Vec<Html> {
     let x = || {
         let ticks = clients.iter().map(|it| (*it as f64, it.to_string()));
         Axis::with_ticks("clients", ticks.collect())
@@ -187,7 +187,7 @@ fn lines(
 }
 
 /// Plots latency by percentile.
-fn spectrum(measured: &[(usize, &Measured)], clients: u64) -> Markup {
+fn spectrum(measured: &[(usize, &Measured)], clients: u64) -> Html {
     let line = |(style, measured): &(usize, &Measured)| {
         let round = measured.median_round()?;
         Some(Line {
@@ -248,7 +248,7 @@ fn percentiles(furthest: f64) -> Vec<(f64, String)> {
     ticks
 }
 
-fn cpu(measured: &[(usize, &Measured)], clients: u64) -> Markup {
+fn cpu(measured: &[(usize, &Measured)], clients: u64) -> Html {
     let has_cycles = |(_, measured): &&(usize, &Measured)| {
         let round = measured.median_round();
         round.is_some_and(|round| round.cycles > 0)
@@ -286,7 +286,7 @@ fn cpu(measured: &[(usize, &Measured)], clients: u64) -> Markup {
 }
 
 /// Plots the median rounds over time, if they lasted long enough.
-fn timelines(measured: &[(usize, &Measured)]) -> Vec<Markup> {
+fn timelines(measured: &[(usize, &Measured)]) -> Vec<Html> {
     let rounds: Vec<(usize, String, &Report)> = measured
         .iter()
         .filter_map(|(style, it)| Some((*style, name(it), it.median_round()?)))

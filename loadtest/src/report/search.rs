@@ -1,6 +1,6 @@
 //! The part of the page about a search: its conclusion, latency against rate, and its steps.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::chart::{Axis, Line, Mark, Plot, Point, short};
 use crate::run::latency::{Latency, milliseconds};
@@ -8,7 +8,7 @@ use crate::run::search::result::Search;
 use crate::run::search::step::{Bottleneck, Step};
 
 /// Renders the conclusion, for the top of the page.
-pub(super) fn banner(search: &Search) -> Markup {
+pub(super) fn banner(search: &Search) -> Html {
     let is_service = search.bottleneck == Some(Bottleneck::Service);
     html! {
         p class=(if search.rate_per_s.is_some() { "good" } else { "bad" }) { (search.answer()) }
@@ -18,7 +18,7 @@ pub(super) fn banner(search: &Search) -> Markup {
     }
 }
 
-pub(super) fn section(search: &Search) -> Markup {
+pub(super) fn section(search: &Search) -> Html {
     html! {
         section {
             h2 { "Steps of the search" }
@@ -40,7 +40,7 @@ pub(super) fn section(search: &Search) -> Markup {
     }
 }
 
-fn row(step: &Step) -> Markup {
+fn row(step: &Step) -> Html {
     html! {
         tr {
             td { (step.rate_per_s) }
@@ -53,7 +53,7 @@ fn row(step: &Step) -> Markup {
     }
 }
 
-fn plot(search: &Search) -> Markup {
+fn plot(search: &Search) -> Html {
     let mut steps = Vec::from_iter(search.steps.iter().filter(|it| it.latency_us.p99 > 0.0));
     steps.sort_by_key(|step| step.rate_per_s);
     let points = |confirms: bool, of: fn(Latency) -> f64| {

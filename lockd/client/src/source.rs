@@ -146,7 +146,7 @@ impl Cells {
             cells: cells.collect(),
             prefixes: prefixes.map(|(names, id)| (names.into(), id.0)).collect(),
         };
-        let bytes = postcard::to_stdvec(&encoded).expect("vectors and strings always encode");
+        let bytes = postcard::to_vec(&encoded).expect("vectors and strings always encode");
         format!("{IDENTITY_PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 

@@ -33,10 +33,7 @@ pub enum FrameError {
 /// [`FrameError::TooLarge`] if it does not fit; `out` is left as it was.
 pub fn encode<T: Serialize>(message: &T, out: &mut Vec<u8>) -> Result<(), FrameError> {
     encode_with(out, |out| {
-        let written = postcard::to_extend(message, Appender(out));
-        written
-            .map(drop)
-            .map_err(|error| FrameError::Malformed(error.to_string()))
+        postcard::to_extend(message, out).map_err(|error| FrameError::Malformed(error.to_string()))
     })
 }
 
@@ -58,15 +55,6 @@ pub fn encode_with(
     }
     out[start..start + FRAME_PREFIX_BYTES].copy_from_slice(&(length as u32).to_le_bytes());
     Ok(())
-}
-
-/// Lets postcard append to an existing buffer.
-struct Appender<'a>(&'a mut Vec<u8>);
-
-impl Extend<u8> for Appender<'_> {
-    fn extend<I: IntoIterator<Item = u8>>(&mut self, bytes: I) {
-        self.0.extend(bytes);
-    }
 }
 
 /// Splits a byte stream into frames. Buffers at most one frame beyond the bytes it was fed.
@@ -132,7 +120,7 @@ impl Decoder {
 /// [`FrameError::Malformed`] or [`FrameError::Trailing`].
 pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, FrameError> {
     let (message, rest) = postcard::take_from_bytes(payload)
-        .map_err(|error| FrameError::Malformed(error.to_string()))?;
+        .map_err(|error| FrameError::Malformed(format!("{error:?}")))?;
     if rest.is_empty() {
         Ok(message)
     } else {

@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn a_name_that_is_not_allowed_does_not_survive_decoding() {
-        let bytes = postcard::to_stdvec("").unwrap();
+        let bytes = postcard::to_vec("").unwrap();
         assert!(postcard::from_bytes::<LockName>(&bytes).is_err());
     }
 

@@ -189,7 +189,7 @@ impl Base {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut record = vec![0; CRC_BYTES];
-        let encoded = postcard::to_allocvec(&(&self.membership, &self.snapshot));
+        let encoded = postcard::to_vec(&(&self.membership, &self.snapshot));
         record.extend(encoded.expect("data made of numbers, bytes and sequences has an encoding"));
         let crc = crc32c::crc32c(&record[CRC_BYTES..]);
         record[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());

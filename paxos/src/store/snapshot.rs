@@ -167,7 +167,7 @@ fn parse_part_name(name: &str) -> Option<Slot> {
 /// Encodes a snapshot file's header: magic, CRC-32C of the rest, version, length of the metadata,
 /// and the metadata.
 fn encode_header(meta: &SnapshotMeta) -> Vec<u8> {
-    let encoded = postcard::to_allocvec(meta);
+    let encoded = postcard::to_vec(meta);
     let encoded = encoded.expect("data made of numbers, bytes and sequences has an encoding");
     let mut header = MAGIC.to_vec();
     header.extend([0; 4]);

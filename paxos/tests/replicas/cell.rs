@@ -432,7 +432,7 @@ impl Node {
 }
 
 fn encode(entry: &Entry) -> Vec<u8> {
-    postcard::to_allocvec(entry).expect("an entry has an encoding")
+    postcard::to_vec(entry).expect("an entry has an encoding")
 }
 
 fn decode(bytes: &[u8]) -> Entry {

@@ -188,7 +188,7 @@ impl Store {
     ) -> Result<Vec<(String, Token)>, StoreError> {
         let read = || -> Result<Vec<_>, redb::Error> {
             let marks = fence::for_reading(&self.database.begin_read()?)?.marks;
-            let later = marks.range::<&str>((Bound::Excluded(lock), Bound::Unbounded))?;
+            let later = marks.range((Bound::Excluded(lock), Bound::Unbounded))?;
             later
                 .take(most)
                 .map(|entry| {

@@ -28,7 +28,7 @@ pub type Members = BTreeMap<NodeId, Member>;
 /// membership.
 #[must_use]
 pub fn encode_members(members: &Members) -> Bytes {
-    let encoded = postcard::to_stdvec(members);
+    let encoded = postcard::to_vec(members);
     encoded
         .expect("data made of numbers and texts has an encoding")
         .into()

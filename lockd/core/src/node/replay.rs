@@ -84,7 +84,7 @@ pub fn apply_entry(
             for command in command::decode_each(&entry.payload) {
                 let command = command.map_err(|error| Fatal::UnreadableEntry {
                     slot: entry.slot.0,
-                    reason: error.to_string(),
+                    reason: format!("{error:?}"),
                 })?;
                 state.apply(command, effects);
             }

@@ -105,7 +105,7 @@ impl Batch {
 
     pub fn push(&mut self, command: &Command) {
         let start = self.bytes.len();
-        if postcard::to_io(command, &mut self.bytes).is_err() {
+        if postcard::to_extend(command, &mut self.bytes).is_err() {
             // Drop the partial encoding. This should not happen: writing to memory fails only for a
             // type that cannot be encoded, and every command can be.
             self.bytes.truncate(start);
@@ -124,18 +124,22 @@ impl Batch {
     }
 }
 
+/// Why bytes are not the encoding of a value.
+pub type Undecodable =
+    postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>;
+
 /// The commands of a log entry's payload, in order.
 ///
 /// # Errors
 /// If no node of this version could have written the payload.
-pub fn decode(payload: &[u8]) -> Result<Vec<Command>, postcard::Error> {
+pub fn decode(payload: &[u8]) -> Result<Vec<Command>, Undecodable> {
     decode_each(payload).collect()
 }
 
 /// Decodes a payload's commands lazily. The iterator ends after an error.
 pub(crate) fn decode_each(
     mut payload: &[u8],
-) -> impl Iterator<Item = Result<Command, postcard::Error>> {
+) -> impl Iterator<Item = Result<Command, Undecodable>> {
     std::iter::from_fn(move || {
         (!payload.is_empty()).then(|| {
             let (command, rest) = postcard::take_from_bytes(std::mem::take(&mut payload))?;

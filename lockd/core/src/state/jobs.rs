@@ -21,7 +21,7 @@ pub(super) struct Packed(Box<[u8]>);
 
 impl Packed {
     pub(super) fn new(job: &Job) -> Packed {
-        let bytes = postcard::to_stdvec(job).expect("numbers and texts have an encoding");
+        let bytes = postcard::to_vec(job).expect("numbers and texts have an encoding");
         Packed(bytes.as_slice().into())
     }
 

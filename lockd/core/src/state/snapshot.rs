@@ -119,7 +119,7 @@ impl State {
                         Item::End { items: written }
                     }
                 };
-                chunk = postcard::to_extend(&item, chunk)
+                postcard::to_extend(&item, &mut chunk)
                     .expect("data made of numbers, texts and options has an encoding");
             }
             (!chunk.is_empty()).then_some(chunk)

@@ -75,7 +75,10 @@ mod tests {
                 // or fails only for lack of its fields.
                 let is_known = matches!(
                     postcard::from_bytes::<ClientFrame>(&payload),
-                    Ok(_) | Err(postcard::Error::DeserializeUnexpectedEnd)
+                    Ok(_)
+                        | Err(postcard::DeserializerError::Decode(
+                            postcard::DecodeError::Pop(_)
+                        ))
                 );
                 let refusal = refusal_of_unknown(&payload);
                 assert_eq!(refusal.is_none(), is_known, "{payload:?}");

@@ -233,11 +233,11 @@ mod tests {
     fn oversized_metadata_is_neither_built_nor_decoded() {
         let most = vec![7; METADATA_BYTES_MAX];
         let value = Value::new(&most).unwrap();
-        let bytes = postcard::to_stdvec(&value).unwrap();
+        let bytes = postcard::to_vec(&value).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(value));
         let more = [&most[..], &[7]].concat();
         assert_eq!(Value::new(&more), Err(MetadataTooLong(more.len())));
-        let bytes = postcard::to_stdvec(&more).unwrap();
+        let bytes = postcard::to_vec(&more).unwrap();
         assert!(postcard::from_bytes::<Value>(&bytes).is_err());
     }
 

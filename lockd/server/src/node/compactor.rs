@@ -114,15 +114,7 @@ fn work(store: &FileStore, inbox: &Receiver<Compact>, wanted: &Weak<()>, reports
 /// later allocations, which an idle node does not make.
 fn return_freed_memory() {
     #[cfg(target_os = "linux")]
-    {
-        use mimalloc as _;
-        // The function has no preconditions, and the crate `mimalloc` has no wrapper for it.
-        #[expect(unsafe_code)]
-        unsafe extern "C" {
-            safe fn mi_collect(force: bool);
-        }
-        mi_collect(true);
-    }
+    mimalloc::collect(true);
 }
 
 /// Runs a compaction on a short-lived thread. The allocator keeps freed pages for the thread that

@@ -12,6 +12,7 @@ use thiserror::Error;
 use super::{ITEM_BYTES_MAX, Item, MAGIC, VERSION, VERSION_WITH_RUNS};
 use crate::limits::SESSIONS_MAX;
 use crate::state::acquire::{acquisition, check};
+use crate::state::command::Undecodable;
 use crate::state::jobs::Packed;
 use crate::state::lock::{Closed, Hold, Waiter};
 use crate::state::session::{Acquisition, Broken, Session};
@@ -31,12 +32,12 @@ pub enum SnapshotError {
     )]
     Version { found: u8 },
     /// An item of the snapshot cannot be decoded.
-    #[error("the snapshot is damaged: item {item} cannot be decoded: {reason}")]
+    #[error("the snapshot is damaged: item {item} cannot be decoded: {reason:?}")]
     Malformed {
         /// The index of the offending item in the snapshot, counted from 0.
         item: u64,
         /// The error with which decoding the snapshot's item failed.
-        reason: postcard::Error,
+        reason: Undecodable,
     },
     /// An item of the snapshot violates a limit, or contradicts the items before it.
     #[error(
@@ -126,7 +127,9 @@ impl Decoder {
                         .map_err(|what| SnapshotError::Impossible { item: number, what })?;
                     left = after;
                 }
-                Err(postcard::Error::DeserializeUnexpectedEnd) if left.len() < ITEM_BYTES_MAX => {
+                Err(Undecodable::Decode(postcard::DecodeError::Pop(_)))
+                    if left.len() < ITEM_BYTES_MAX =>
+                {
                     break;
                 }
                 Err(reason) => {

@@ -413,7 +413,7 @@ fn false_length_allocates_nothing() {
 
 /// Encodes one snapshot item.
 fn bytes_of(item: &Item<'_>) -> Vec<u8> {
-    postcard::to_stdvec(item).expect("encodes")
+    postcard::to_vec(item).expect("encodes")
 }
 
 #[test]

@@ -96,7 +96,7 @@ impl Log {
 
     pub(super) fn record(&mut self, value: &impl serde::Serialize) {
         if let Some(transcript) = &mut self.transcript {
-            transcript.update(&postcard::to_stdvec(value).expect("an encoding"));
+            transcript.update(&postcard::to_vec(value).expect("an encoding"));
         }
     }
 
