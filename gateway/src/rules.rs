@@ -100,7 +100,7 @@ impl RowLock {
                 Some((text, column)) => (text, Some(Piece::Column(column))),
                 None => (part, None),
             };
-            let text = Some(Piece::Text(text)).filter(|_| !text.is_empty());
+            let text = (!text.is_empty()).then_some(Piece::Text(text));
             text.into_iter().chain(column)
         })
     }

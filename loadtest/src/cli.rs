@@ -73,7 +73,6 @@ enum Measurement {
 }
 
 /// Runs the command with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     if crate::chaos::operator::is_lockd() {
         // The keeper of `lockd lock` is a hidden subcommand, and has to outlive its parent.

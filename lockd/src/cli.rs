@@ -116,7 +116,6 @@ enum Internal {
 }
 
 /// Runs the command line of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     // Every job starts this program twice more, and defining all subcommands is a large part of
     // such a start.

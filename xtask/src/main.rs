@@ -41,6 +41,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use lockd_features as _;
 
 use crate::parts::Part;
 use crate::surroundings::within;

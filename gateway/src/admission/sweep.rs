@@ -82,7 +82,7 @@ pub(crate) async fn run(
     interval: Option<Duration>,
 ) -> Infallible {
     let Some(interval) = interval else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await
     };
     let mut limit = Token(0);
     // The first sweep removes no marks: it only counts them and finds the highest token.

@@ -197,6 +197,7 @@ impl Mysql {
 
 impl Gateway {
     /// Handles a connection from its first byte until the session is ready to be relayed.
+    #[expect(clippy::result_large_err, reason = "it returns the client's stream")]
     async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Shell, NoSession> {
         let (begun, mut early) = (Instant::now(), Vec::new());
         loop {
@@ -236,6 +237,7 @@ impl Gateway {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "it returns the client's stream")]
     async fn authenticate(
         self: Arc<Gateway>,
         client: Wire,

@@ -234,6 +234,7 @@ impl Gateway {
     }
 
     /// Handles a connection from its start-up packet until the session is ready to be relayed.
+    #[expect(clippy::result_large_err, reason = "it returns the client's stream")]
     async fn begin(
         self: &Arc<Gateway>,
         mut client: Stream,
@@ -293,6 +294,7 @@ impl Gateway {
     }
 
     /// Relays the login, and admits the tickets in the start-up packet.
+    #[expect(clippy::result_large_err, reason = "it returns the client's stream")]
     async fn open_session(
         self: &Arc<Gateway>,
         mut client: Stream,

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use lockd_demo::command::{self, Role};
 use lockd_demo::story::DemoArgs;
+use lockd_features as _;
 
 /// Shows the accident that a lock alone cannot prevent, and how the gateway prevents it.
 #[derive(Parser)]

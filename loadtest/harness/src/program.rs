@@ -9,14 +9,12 @@ use tokio::signal::unix::{SignalKind, signal};
 pub const INTERRUPTED: u8 = 130;
 
 /// Prints an error, and returns the exit code for a command that could not run.
-#[must_use]
 pub fn fail(program: &str, error: &str) -> ExitCode {
     eprintln!("{program}: {error}");
     ExitCode::from(3)
 }
 
 /// Returns exit code 0 if no guarantee was violated, and 1 otherwise.
-#[must_use]
 pub fn exit_code(passed: bool) -> ExitCode {
     ExitCode::from(u8::from(!passed))
 }

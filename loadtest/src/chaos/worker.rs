@@ -256,7 +256,7 @@ impl Task {
             Ok(mut writer) => {
                 self.note(What::Writes { token })?;
                 let value = token.to_string();
-                let ticket = Some(ticket).filter(|_| !self.has_startup_tickets());
+                let ticket = (!self.has_startup_tickets()).then_some(ticket);
                 let writing = writer.write_as(self.scope.into(), ticket, &value);
                 let written = timeout(PATIENCE, writing).await;
                 self.writer = Some(writer);

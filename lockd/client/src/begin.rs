@@ -52,7 +52,7 @@ impl LockGuard {
                 return Err(BeginError::NoTicket);
             }
             let is_simulated = self.handle.session.shared.clock.is_manual();
-            let tickets = Some(Tickets(&tickets)).filter(|_| !is_simulated);
+            let tickets = (!is_simulated).then_some(Tickets(&tickets));
             let begun = database.begin_fenced(tickets).await;
             // Check the lock again: it may have been lost during the wait for a connection, and a
             // loss is the better explanation of a broken connection.

@@ -338,7 +338,7 @@ impl Dialer {
     pub(crate) async fn renew_tickets(self, address: String) -> Infallible {
         #[cfg(feature = "test-kit")]
         if matches!(self.network, Network::Memory(_)) {
-            return std::future::pending().await;
+            std::future::pending::<!>().await
         }
         loop {
             // Randomize the delay, so that clients which connected together do not renew their TLS

@@ -82,7 +82,7 @@ impl Lease {
         let longer = |old: u64| (old != LOST).then_some(old.max(new));
         let moved = self
             .deadline
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, longer);
+            .try_update(Ordering::AcqRel, Ordering::Acquire, longer);
         if moved.is_ok() {
             self.last_deadline.fetch_max(new, Ordering::AcqRel);
         }

@@ -175,8 +175,8 @@ impl<F: Files> Replay<'_, F> {
             if !torn && !is_blank(rest) {
                 return Err(newest_lost());
             }
-            let mut sectors = rest.chunks_exact(SECTOR_BYTES);
-            if sectors.remainder().is_empty() && sectors.all(is_unwritten) {
+            let (sectors, partial) = rest.as_chunks::<SECTOR_BYTES>();
+            if partial.is_empty() && sectors.iter().all(|sector| is_unwritten(sector)) {
                 self.damaged(&name, used as u64, None);
             } else {
                 self.report.torn_bytes += written_bytes(rest) as u64;

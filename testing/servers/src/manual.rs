@@ -65,7 +65,11 @@ fn commands_of_page(page: &str, program: &str) -> Vec<Vec<String>> {
 /// `continues` returns false.
 fn blocks_while<'a>(text: &'a str, language: &str, continues: fn(&str) -> bool) -> Vec<&'a str> {
     let parts: Vec<_> = text.split("```").collect();
-    let pairs = parts.chunks_exact(2).take_while(|pair| continues(pair[0]));
+    let pairs = parts
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .take_while(|pair| continues(pair[0]));
     pairs
         .filter_map(|pair| pair[1].strip_prefix(language)?.strip_prefix('\n'))
         .collect()

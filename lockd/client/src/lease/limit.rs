@@ -43,7 +43,7 @@ impl Limit {
 
     fn update(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
         self.0
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, change)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, change)
             .is_ok()
     }
 }

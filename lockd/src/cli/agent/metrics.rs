@@ -136,7 +136,7 @@ impl Metrics {
         client: Client,
     ) -> Infallible {
         let Some((listener, address)) = metrics else {
-            return std::future::pending().await;
+            std::future::pending::<!>().await
         };
         tracing::info!(%address, "metrics can be read at /metrics");
         let registry = Arc::new(self.registry());

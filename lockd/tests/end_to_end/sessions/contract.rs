@@ -205,7 +205,7 @@ async fn holder_death_wakes_one_of_ten_thousand_waiters() {
     let dying = opened(&mut holder).await;
     acquire(&mut holder, dying, Wait::Try).await;
     let renewing = async {
-        for number in 1.. {
+        for number in 1..=u64::MAX {
             let session = dying;
             holder
                 .say(&ClientFrame::KeepAlive { session, number })

@@ -142,7 +142,7 @@ fn run(seed: u64, fault: DiskFault) -> (bool, bool) {
         let count = dice.below(20);
         round += u64::from(dice.chance(0.3));
         let next = WriteBatch {
-            promised: Some(ballot(round)).filter(|_| round > 0),
+            promised: (round > 0).then_some(ballot(round)),
             decided: Slot(end),
             ..batch(entries(end + 1..=end + count, 1))
         };

@@ -145,6 +145,7 @@ const SERVER_UNSAFE: &str = "the gateway will not forward this account's passwor
                              set mysql.tls = \"require\" in the gateway's configuration";
 
 /// Relays the login packets until the server has accepted or refused the client.
+#[expect(clippy::result_large_err, reason = "it returns the client's stream")]
 pub(crate) async fn relay(
     mut client: Wire,
     server: Wire,

@@ -395,11 +395,12 @@ impl Connected {
         };
         let next = next.text().and_then(|next| next.parse().ok());
         let next = Some(next.ok_or_else(malformed)?).filter(|&next| next != 0);
-        let mark = |pair: &[Value]| {
-            let lock = pair.first()?.text()?.strip_prefix("m:")?;
-            Some((lock.to_owned(), Mark::parse(pair.get(1)?.text()?).ok()?))
+        let mark = |[field, value]: &[Value; 2]| {
+            let lock = field.text()?.strip_prefix("m:")?;
+            Some((lock.to_owned(), Mark::parse(value.text()?).ok()?))
         };
-        Ok((fields.chunks_exact(2).filter_map(mark).collect(), next))
+        let (pairs, _) = fields.as_chunks();
+        Ok((pairs.iter().filter_map(mark).collect(), next))
     }
 }
 

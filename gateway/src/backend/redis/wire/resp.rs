@@ -217,11 +217,8 @@ impl Value {
 
     /// Looks up a member of a map, which RESP2 encodes as a list of names and values.
     pub(crate) fn member(&self, name: &str) -> Option<&Value> {
-        let mut pairs = self.items().chunks_exact(2);
-        pairs.find_map(|pair| match pair {
-            [key, value] if key.text() == Some(name) => Some(value),
-            _ => None,
-        })
+        let mut pairs = self.items().as_chunks().0.iter();
+        pairs.find_map(|[key, value]| (key.text() == Some(name)).then_some(value))
     }
 }
 

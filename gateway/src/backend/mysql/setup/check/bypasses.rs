@@ -117,8 +117,8 @@ fn across(lock: &TableLock, columns: &str) -> Option<TableLock> {
     };
     let columns: Vec<_> = columns.split('\n').collect();
     let referred = |name: &str| {
-        let mut pairs = columns.chunks_exact(2);
-        pairs.find_map(|pair| (pair.first() == Some(&name)).then(|| pair.last().copied())?)
+        let mut pairs = columns.as_chunks().0.iter();
+        pairs.find_map(|&[column, referred]| (column == name).then_some(referred))
     };
     lock.named_by(referred).map(TableLock::OfRow)
 }
