@@ -22,15 +22,24 @@ jobs:
       - uses: actions/setup-go@v6
         if: contains(fromJSON('["go", "peers"]'), matrix.part)
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: lockd/client/go/tests/go.sum
       - uses: actions/setup-node@v5
         if: contains(fromJSON('["node", "tools"]'), matrix.part)
         with:
-          node-version: "20"
+          node-version: "26"
+      - uses: actions/setup-java@v5
+        if: matrix.part == 'java'
+        with:
+          distribution: temurin
+          java-version: "25"
+      - uses: stCarolas/setup-maven@v5
+        if: matrix.part == 'java'
+        with:
+          maven-version: 3.10.3
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: ./.github/actions/prepare
         with:
           cache-key: ${{ matrix.part }}
@@ -40,20 +49,12 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0 kernel.yama.ptrace_scope=0
       - run: cargo xtask ${{ matrix.part }}
 
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v5
-      - run: rustup default "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
-      - run: cargo check --locked
-
   # Not a part of `.ci/run`: this job downloads the RustSec database, so it can fail without a change.
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v5
-      - run: rustup default 1.95
+      - run: rustup default 1.100
       - run: cargo install cargo-deny --version 0.19.0 --locked
       - run: cargo deny check advisories

@@ -22,14 +22,21 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: lockd/client/go/tests/go.sum
       - uses: actions/setup-node@v5
         with:
-          node-version: "20"
+          node-version: "26"
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: mamba-org/setup-micromamba@v2
       - uses: ./.github/actions/prepare
       # Some ignored tests need root, such as those with cron and with three hosts.

@@ -12,7 +12,7 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       # The packages need the C library of the system that builds them, or a newer one.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The test of the static program creates namespaces.
       options: --privileged
     timeout-minutes: 90
@@ -22,11 +22,17 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v5
         with:
-          node-version: "20"
+          node-version: "26"
       - uses: actions/setup-java@v5
         with:
           distribution: temurin
-          java-version: "17"
+          java-version: "25"
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: cargo xtask dist --test
       - uses: actions/upload-artifact@v4
         with:

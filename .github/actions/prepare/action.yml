@@ -12,7 +12,7 @@ runs:
     # The check denies warnings, and each Rust release adds some.
     - name: Install Rust
       shell: bash
-      run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
+      run: rustup toolchain install 1.100 --component clippy,rustfmt && rustup default 1.100
     - uses: Swatinem/rust-cache@v2
       with:
         key: ${{ inputs.cache-key }}

@@ -151,7 +151,7 @@ async fn the_guides_go_gives_the_ticket_that_the_gateway_takes() {
         .arg(&program)
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/drivers/etcd"))
         .output()
-        .expect("Go 1.21 or newer is needed: see https://go.dev/dl");
+        .expect("Go 1.27 or newer is needed: see https://go.dev/dl");
     assert!(built.status.success(), "{built:?}");
     let shell = Shell::new().await;
     std::os::unix::fs::symlink(&program, shell.bed.dir.path().join("ticket")).unwrap();

@@ -214,7 +214,7 @@ class Migration(migrations.Migration):
 async fn django_and_yoyo_migrate_under_the_lock() {
     let project = Project::new().await;
     let prepare = format!(
-        "cd '{}'; python3 -m venv .; bin/pip install -q Django==5.2.20 'psycopg[binary]==3.3.10' \
+        "cd '{}'; python3 -m venv .; bin/pip install -q Django==6.1.4 'psycopg[binary]==3.3.11' \
          yoyo-migrations==9.0.0",
         outputs("migrations").display()
     );
