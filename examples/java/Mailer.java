@@ -24,7 +24,7 @@ public class Mailer {
         client.withoutLocks(() -> enqueue(database, rest));
       } else {
         boolean isDrained = false;
-        try (var guard = client.exclusive("send-mail").acquire()) {
+        try (var _ = client.exclusive("send-mail").acquire()) {
           drain(database, rest);
           isDrained = true;
         } catch (LockLostException e) {

@@ -172,7 +172,7 @@ final class Acquisition {
         for (long sleep = engine.apply(this::submit); outcome == null; ) {
           try {
             signal.await(sleep);
-          } catch (InterruptedException e) {
+          } catch (InterruptedException _) {
             wasInterrupted = true;
           }
           sleep = engine.apply(this::poll);

@@ -130,7 +130,7 @@ final class AutoCommit {
         statement.setFetchSize(fetchSize);
       }
       return true;
-    } catch (SQLException e) {
+    } catch (SQLException _) {
       // The statement's own outcome matters more than this error.
       return false;
     }

@@ -39,7 +39,7 @@ abstract class Chore {
   final void complete(Engine engine) {
     try {
       perform();
-    } catch (Error e) {
+    } catch (Error _) {
       engine.postpone(this);
     }
   }

@@ -82,15 +82,15 @@ record Config(String cell, List<String> nodes, String ca, String certificate, St
     }
     Toml.Value transport = table.get("transport");
     if (transport != null && (usesTransport || !transport.strings().contains("quic"))) {
-      checkTransport(transport.place() + ": `transport`", transport.strings().get(0));
+      checkTransport(transport.place() + ": `transport`", transport.strings().getFirst());
     }
     Toml.Value cell = table.get("cell");
-    if (!cell.strings().get(0).matches("\\p{XDigit}{32}")) {
+    if (!cell.strings().getFirst().matches("\\p{XDigit}{32}")) {
       throw invalid(cell.place() + ": `cell` must be 32 hexadecimal digits");
     }
     Toml.Value nodes = table.get("nodes");
     return new Config(
-        cell.strings().get(0),
+        cell.strings().getFirst(),
         checkNodes(nodes.place(), nodes.strings()),
         readNamed(file, table.get("ca")),
         readNamed(file, table.get("certificate")),
@@ -122,8 +122,8 @@ record Config(String cell, List<String> nodes, String ca, String certificate, St
 
   private static String readNamed(Path file, Toml.Value name) {
     try {
-      return read(file.resolveSibling(name.strings().get(0)), "correct " + name.place());
-    } catch (InvalidPathException e) {
+      return read(file.resolveSibling(name.strings().getFirst()), "correct " + name.place());
+    } catch (InvalidPathException _) {
       throw invalid(name.place() + ": this is not a valid path");
     }
   }
@@ -158,9 +158,9 @@ record Config(String cell, List<String> nodes, String ca, String certificate, St
       } else if (cells.isEmpty() || !in.isAtEnd()) {
         throw Decoder.malformed();
       }
-      checkNodes("LOCKD_IDENTITY", cells.get(0).nodes());
-      return cells.get(0);
-    } catch (IllegalArgumentException | ProtocolException e) {
+      checkNodes("LOCKD_IDENTITY", cells.getFirst().nodes());
+      return cells.getFirst();
+    } catch (IllegalArgumentException | ProtocolException _) {
       throw invalid("LOCKD_IDENTITY is truncated or damaged" + remedy);
     }
   }

@@ -182,7 +182,7 @@ final class Coverage {
       Connection inner = connection.unwrap(Connection.class);
       // HikariCP replaces a broken connection by an object that even refuses hashCode.
       return inner == null || inner.isClosed() ? connection : inner;
-    } catch (SQLException | UnsupportedOperationException e) {
+    } catch (SQLException | UnsupportedOperationException _) {
       return connection;
     }
   }

@@ -65,7 +65,7 @@ final class Dial implements Search.Greeting {
     try {
       // The JVM's SOCKS proxy, if there is one, may know a name that this machine does not.
       return open().greet(named, tls, dialer);
-    } catch (UnknownHostException e) {
+    } catch (UnknownHostException _) {
       throw new UnknownHostException("no address is known");
     }
   }

@@ -28,7 +28,7 @@ enum Dialect {
       try {
         send(connection, "SELECT 1");
         return true;
-      } catch (SQLException e) {
+      } catch (SQLException _) {
         return false;
       }
     }
@@ -90,7 +90,7 @@ enum Dialect {
       try (Statement statement = connection.createStatement();
           ResultSet result = statement.executeQuery("SELECT @@innodb_rollback_on_timeout")) {
         return result.next() && result.getBoolean(1);
-      } catch (SQLException e) {
+      } catch (SQLException _) {
         return true;
       }
     }

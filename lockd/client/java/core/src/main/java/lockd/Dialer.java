@@ -307,7 +307,7 @@ final class Dialer {
           dial.cancel();
         }
       }
-    } catch (Error e) {
+    } catch (Error _) {
       // The heap may be full for a moment, and the next attempt follows anyway.
     }
   }

@@ -29,7 +29,8 @@ import lockd.LockdException.Code;
  * object's monitor guards the sessions. No I/O and no code of the user runs under it.
  *
  * <p>The engine's threads survive any {@link Error}, because another part of the program may fill
- * the heap for a moment. They then connect again, which repeats all unanswered requests.
+ * the heap for a moment. They then connect again, which repeats all unanswered requests. So their
+ * code has no pattern switch: one whose first run finds the heap full can fail for good.
  */
 final class Engine {
   static final System.Logger LOG = System.getLogger("lockd");
@@ -287,15 +288,17 @@ final class Engine {
       } else {
         new Signal().raiseAt(confirmed).await(timeout);
       }
-    } catch (InterruptedException e) {
+    } catch (InterruptedException _) {
       Thread.currentThread().interrupt();
     }
   }
 
   static Thread daemon(Runnable task) {
-    Thread thread = new Thread(null, task, "lockd", 0, false);
-    thread.setDaemon(true);
-    return thread;
+    return Thread.ofPlatform()
+        .name("lockd")
+        .daemon()
+        .inheritInheritableThreadLocals(false)
+        .unstarted(task);
   }
 
   private synchronized <T> T enter(LongFunction<T> action, boolean isOutermost) {
@@ -388,7 +391,7 @@ final class Engine {
     while (!stopped.isDone()) {
       try {
         tickAndSleep();
-      } catch (InterruptedException e) {
+      } catch (InterruptedException _) {
         // Ignore the interrupt: renewals stop only when the client is closed.
       } catch (RuntimeException | Error e) {
         mayHaveDroppedFrame = true;
@@ -472,7 +475,7 @@ final class Engine {
           "a background thread of the lockd client hit an error and continues; locks are lost if"
               + " such errors outlast their lease",
           error);
-    } catch (RuntimeException | Error e) {
+    } catch (RuntimeException | Error _) {
       // Logging needs memory too.
     }
   }
@@ -563,7 +566,7 @@ final class Engine {
       if (isClosed || due() < wakeAt) {
         notifyAll();
       }
-    } catch (Error e) {
+    } catch (Error _) {
       // The caller's action is complete, so the caller must get its result.
       notifyAll();
     }

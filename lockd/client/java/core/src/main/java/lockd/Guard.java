@@ -50,12 +50,12 @@ public final class Guard implements AutoCloseable {
 
   /** Returns the name of the first granted lock, which tells the choice of {@link Lockd#anyOf}. */
   public String name() {
-    return grants().get(0).name();
+    return grants().getFirst().name();
   }
 
   /** Returns the fencing token of the first granted lock. */
   public long token() {
-    return grants().get(0).token();
+    return grants().getFirst().token();
   }
 
   /**
@@ -244,7 +244,7 @@ public final class Guard implements AutoCloseable {
     home.guards.remove(this);
     try {
       close();
-    } catch (LockLostException e) {
+    } catch (LockLostException _) {
       // No work depended on the lock.
     }
   }

@@ -231,9 +231,12 @@ final class JdbcProxy implements InvocationHandler {
     Class<?> type = method.getReturnType();
     if (method.getName().equals("getObject")) {
       type =
-          result instanceof ResultSet
-              ? ResultSet.class
-              : result instanceof Blob ? Blob.class : result instanceof Clob ? Clob.class : type;
+          switch (result) {
+            case ResultSet _ -> ResultSet.class;
+            case Blob _ -> Blob.class;
+            case Clob _ -> Clob.class;
+            default -> type;
+          };
     }
     if (type == Blob.class || type == Clob.class) {
       return transactions.fencesLargeObjects() ? type : null;

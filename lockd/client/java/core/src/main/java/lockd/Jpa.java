@@ -75,7 +75,7 @@ final class Jpa {
       return SESSION == null
           || !SESSION.isInstance(session)
           || (Boolean) SESSION.getMethod("isDirty").invoke(session);
-    } catch (ReflectiveOperationException e) {
+    } catch (ReflectiveOperationException _) {
       // The flush reports an invalid entity, unless the application completes the entity first.
       return true;
     }
@@ -96,7 +96,7 @@ final class Jpa {
   private static Class<?> find(String name) {
     try {
       return Class.forName(name);
-    } catch (ClassNotFoundException | NoClassDefFoundError e) {
+    } catch (ClassNotFoundException | NoClassDefFoundError _) {
       return null;
     }
   }

@@ -12,7 +12,7 @@ final class Limits {
   private final TreeSet<Hold> holds =
       new TreeSet<>(
           Comparator.<Hold>comparingLong(hold -> hold.limit)
-              .thenComparingLong(hold -> hold.grants.get(0).token()));
+              .thenComparingLong(hold -> hold.grants.getFirst().token()));
 
   void add(Hold hold) {
     if (hold.limit != Session.NEVER) {

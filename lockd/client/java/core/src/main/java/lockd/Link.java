@@ -124,7 +124,7 @@ final class Link {
           out.flush();
         }
       }
-    } catch (IOException | InterruptedException | Error e) {
+    } catch (IOException | InterruptedException | Error _) {
       close();
     }
   }
@@ -133,7 +133,7 @@ final class Link {
   void close() {
     try {
       socket.close();
-    } catch (IOException e) {
+    } catch (IOException _) {
       // Ignore a failed close: the socket is unusable either way.
     }
     outbox.add(END);

@@ -347,7 +347,7 @@ public final class Lockd implements AutoCloseable {
         // Until here, the caller has learnt of an unreachable cell by an exception.
         engine.warnOfOutages();
         return new Lockd(engine);
-      } catch (InterruptedException e) {
+      } catch (InterruptedException _) {
         engine.close();
         Thread.currentThread().interrupt();
         throw new LockdException(LockdException.Code.UNAVAILABLE, "interrupted while connecting");

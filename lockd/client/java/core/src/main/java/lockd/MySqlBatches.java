@@ -17,7 +17,7 @@ record MySqlBatches(Transactions transactions, Connection connection) {
     } catch (BatchUpdateException e) {
       try {
         Dialect.send(connection, "RELEASE SAVEPOINT lockd_batch");
-      } catch (SQLException gone) {
+      } catch (SQLException _) {
         transactions.current().rolledBackAt(e);
         throw SqlErrors.withoutRows(e);
       }

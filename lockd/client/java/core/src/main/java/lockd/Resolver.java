@@ -66,7 +66,7 @@ final class Resolver {
         for (long left; (left = name.patience(Dialer.now())) > 0 && !isCancelled.getAsBoolean(); ) {
           wait(Math.min(left, CANCEL_CHECK_MS));
         }
-      } catch (InterruptedException e) {
+      } catch (InterruptedException _) {
         throw new InterruptedIOException("interrupted during the DNS lookup");
       }
       return new Result(name.addresses(), name.isFresh());
@@ -102,7 +102,7 @@ final class Resolver {
       try {
         name.started(now);
         threads.execute(() -> lookUp(host, name));
-      } catch (Error e) {
+      } catch (Error _) {
         name.failed(now, "no thread could be started");
       }
     }

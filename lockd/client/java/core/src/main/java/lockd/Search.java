@@ -239,7 +239,7 @@ final class Search {
   /** Drops all pending attempts. */
   void end() {
     while (!pending.isEmpty()) {
-      pending.remove(0).greeting.cancel();
+      pending.removeFirst().greeting.cancel();
     }
   }
 

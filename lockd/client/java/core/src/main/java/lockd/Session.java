@@ -410,7 +410,7 @@ final class Session {
   /** Records the final outcome of an acquisition, and returns the outcome for its caller. */
   private Outcome acquired(long now, Call call, Outcome outcome) {
     if (outcome instanceof Frame.Granted granted) {
-      call.token = granted.slots().get(0).token();
+      call.token = granted.slots().getFirst().token();
       call.grantedAt = now;
       if (call.isTaken) {
         unsent.add(releaseOf(call));

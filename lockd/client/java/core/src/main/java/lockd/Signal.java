@@ -40,7 +40,7 @@ final class Signal {
         ForkJoinPool.managedBlock(sleep);
         asksForSpareThread = true;
         return;
-      } catch (RejectedExecutionException e) {
+      } catch (RejectedExecutionException _) {
         // Block without a spare thread.
       }
     }

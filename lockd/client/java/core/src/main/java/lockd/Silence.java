@@ -25,7 +25,7 @@ final class Silence {
   /** Starts to watch a node. One that was slow to greet is busy or distant, and gets longer. */
   Silence(long now, long roundTrip) {
     this.lastSent = now;
-    this.timeout = Math.min(TIMEOUT_MAX_MS, Math.max(TIMEOUT_MIN_MS, 2 * roundTrip));
+    this.timeout = Math.clamp(2 * roundTrip, TIMEOUT_MIN_MS, TIMEOUT_MAX_MS);
   }
 
   void sent(long now) {

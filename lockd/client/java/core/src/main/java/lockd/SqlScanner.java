@@ -56,16 +56,16 @@ final class SqlScanner {
       if (token.equals(";") && depth == 0) {
         break;
       } else if (!isMySql && token.equals("atomic") && previous.equals("begin")) {
-        depth = tokens.get(0).equals("create") ? 1 : 0;
+        depth = tokens.getFirst().equals("create") ? 1 : 0;
       } else if (depth > 0) {
         depth += token.equals("case") ? 1 : token.equals("end") ? -1 : 0;
       }
       // Any assignment of a SET may call a function, or switch auto-commit.
-      if (tokens.size() < TOKENS_MAX || tokens.get(0).equals("set")) {
+      if (tokens.size() < TOKENS_MAX || tokens.getFirst().equals("set")) {
         if (!tokens.isEmpty() || !token.equals("(")) {
           tokens.add(token);
         }
-      } else if (isMySql || !tokens.get(0).equals("create")) {
+      } else if (isMySql || !tokens.getFirst().equals("create")) {
         skipStatement();
         break;
       }

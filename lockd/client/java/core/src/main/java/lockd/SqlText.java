@@ -126,7 +126,7 @@ final class SqlText {
         break;
       }
     }
-    this.kind = parts.get(0).kind;
+    this.kind = parts.getFirst().kind;
   }
 
   private SqlText(Part part) {

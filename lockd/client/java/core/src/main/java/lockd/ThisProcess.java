@@ -21,7 +21,7 @@ final class ThisProcess {
   private static String host() {
     try {
       return String.join("", Files.readAllLines(Path.of("/proc/sys/kernel/hostname")));
-    } catch (IOException e) {
+    } catch (IOException _) {
       String windows = System.getenv("COMPUTERNAME");
       return Objects.requireNonNullElse(windows, System.getenv().getOrDefault("HOSTNAME", ""));
     }

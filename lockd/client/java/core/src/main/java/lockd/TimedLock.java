@@ -178,7 +178,7 @@ public final class TimedLock {
     boolean wasInterrupted = Thread.interrupted();
     try {
       return question.ask();
-    } catch (InterruptedException e) {
+    } catch (InterruptedException _) {
       wasInterrupted = true;
       String text = "interrupted while waiting for lock " + guard.name();
       throw new LockdException(LockdException.Code.UNAVAILABLE, text);

@@ -110,7 +110,7 @@ final class Tls {
         throw new CertificateException();
       }
       return all.toArray(new Certificate[0]);
-    } catch (CertificateException e) {
+    } catch (CertificateException _) {
       throw Config.invalid(
           "`" + field + "` of the configuration has no certificate in PEM form and in UTF-8");
     }
@@ -142,7 +142,7 @@ final class Tls {
       byte[] encoded = Base64.getMimeDecoder().decode(found.find() ? found.group(1) : "");
       KeyFactory factory = KeyFactory.getInstance(certificate.getPublicKey().getAlgorithm());
       return factory.generatePrivate(new PKCS8EncodedKeySpec(encoded));
-    } catch (GeneralSecurityException | IllegalArgumentException e) {
+    } catch (GeneralSecurityException | IllegalArgumentException _) {
       throw Config.invalid(
           "`key` of the configuration must be the certificate's key in PKCS #8 form (`BEGIN PRIVATE"
               + " KEY`) and in UTF-8: `openssl pkcs8 -topk8 -nocrypt` converts other forms");

@@ -213,7 +213,7 @@ final class Transaction {
     try {
       isAccepted = !hasPresented || dialect.present(connection, tickets);
     } catch (SQLException e) {
-      Wants newest = List.copyOf(pins.keySet()).get(pins.size() - 1).wants;
+      Wants newest = List.copyOf(pins.keySet()).getLast().wants;
       throw SqlErrors.ofPresentation(SqlErrors.withoutTickets(e), newest);
     }
     if (!isAccepted) {
@@ -324,7 +324,7 @@ final class Transaction {
     }
     if (SqlErrors.is(FenceRefusal.NO_TICKET, error) && gap != null && !withoutTicket().isEmpty()) {
       String text =
-          error.getMessage() + "; " + gap.text + " (" + withoutTicket().get(0).wants + ")";
+          error.getMessage() + "; " + gap.text + " (" + withoutTicket().getFirst().wants + ")";
       error = new SQLNonTransientException(text, error.getSQLState(), error);
     }
     return FenceRefusal.of(error).isPresent()
@@ -452,6 +452,6 @@ final class Transaction {
     List<Hold> lost = pins.keySet().stream().filter(hold -> hold.loss() != null).toList();
     List<Outcome> outcomes =
         (lost.isEmpty() ? ticketed : lost).stream().map(Hold::outcome).distinct().toList();
-    return outcomes.size() == 1 ? outcomes.get(0) : Outcome.UNKNOWN;
+    return outcomes.size() == 1 ? outcomes.getFirst() : Outcome.UNKNOWN;
   }
 }

@@ -103,7 +103,7 @@ final class Transactions {
       } else if (sql.continuesAfterEnd() && dialect() == Dialect.POSTGRESQL) {
         throw Coverage.Gap.AFTER_END.refusal();
       } else if (sql.isOnly(SqlText.Kind.ROLLBACK_TO)) {
-        return rollback(sql.parts.get(0).savepoint(), action);
+        return rollback(sql.parts.getFirst().savepoint(), action);
       }
       return connection.getAutoCommit()
           ? autoCommit.execute(statement, sql, action)
@@ -486,7 +486,7 @@ final class Transactions {
       if (isDiscarded) {
         Dialect.send(connection, "SELECT 1");
       }
-    } catch (SQLException expected) {
+    } catch (SQLException _) {
       // HikariCP evicts a connection only for an error that it has seen.
     }
   }

@@ -94,7 +94,7 @@ class CoreTest {
       frame[random.nextInt(frame.length)] = (byte) random.nextInt();
       try {
         Frame.decode(frame);
-      } catch (ProtocolException e) {
+      } catch (ProtocolException _) {
         refused++;
       }
     }

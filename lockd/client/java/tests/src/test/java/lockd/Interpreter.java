@@ -188,7 +188,7 @@ final class Interpreter implements AutoCloseable {
     try {
       work.call();
       return true;
-    } catch (SQLException e) {
+    } catch (SQLException _) {
       return false;
     }
   }
@@ -229,7 +229,7 @@ final class Interpreter implements AutoCloseable {
           commit();
         }
         runSteps();
-      } catch (OwnError e) {
+      } catch (OwnError _) {
         ending = "raised";
       } catch (SQLException | LockLostException e) {
         ending = Outcome.of(e).name().toLowerCase(Locale.ROOT).replace('_', '-');

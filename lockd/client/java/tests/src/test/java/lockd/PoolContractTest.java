@@ -138,7 +138,7 @@ class PoolContractTest {
           client
               .withContext(client.threadLocks().only(outer.binding.lent()), this::runSteps)
               .call();
-        } catch (IOException e) {
+        } catch (IOException _) {
           ending = "raised";
         } catch (SQLException e) {
           ending = "failed";
@@ -165,7 +165,7 @@ class PoolContractTest {
           try {
             use(db -> put(db, rows));
             records.add("ok");
-          } catch (SQLException e) {
+          } catch (SQLException _) {
             records.add("failed");
           }
         }

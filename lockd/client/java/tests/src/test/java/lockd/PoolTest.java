@@ -172,7 +172,7 @@ class PoolTest {
   private void writeWithoutLock(DataSource source, int order) throws InterruptedException {
     try {
       client.withoutLocks(() -> appendAlone(source, order, NO_LOCK));
-    } catch (SQLException e) {
+    } catch (SQLException _) {
       // Ignore the refusal: the audit of the ledger later counts the writes that were not refused.
     }
     withoutLock.incrementAndGet();

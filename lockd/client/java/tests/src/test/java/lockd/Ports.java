@@ -50,7 +50,7 @@ final class Ports {
       try {
         CLAIMS.add(new DatagramSocket(local(first)));
         return first;
-      } catch (BindException e) {
+      } catch (BindException _) {
         // The block is taken, so try the next one.
       }
     }
@@ -63,7 +63,7 @@ final class Ports {
       tcp.bind(local(port));
       new DatagramSocket(local(port)).close();
       return true;
-    } catch (BindException e) {
+    } catch (BindException _) {
       return false;
     }
   }

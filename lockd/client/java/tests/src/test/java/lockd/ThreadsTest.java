@@ -39,7 +39,7 @@ class ThreadsTest {
   void clientRunsNoOtherForkJoinTaskAndTheHolderStaysFenced() throws Exception {
     int order = Database.newOrder();
     String url = Database.POSTGRESQL.url();
-    // The JDK helps only the common pool, and uses that pool only with several processors.
+    // Give the common pool several threads, whatever the machine has.
     assertEquals("", runInOwnJvm("-XX:ActiveProcessorCount=3", Helping.class, url, order));
     assertEquals(List.of(1L), Database.POSTGRESQL.ledger(order));
   }
@@ -169,10 +169,8 @@ class ThreadsTest {
     }
   }
 
-  /** Java 17 has no {@code Thread.threadId}, and later versions deprecate {@code getId}. */
-  @SuppressWarnings("deprecation")
   private static long countWaits(Thread thread) {
-    return ManagementFactory.getThreadMXBean().getThreadInfo(thread.getId()).getWaitedCount();
+    return ManagementFactory.getThreadMXBean().getThreadInfo(thread.threadId()).getWaitedCount();
   }
 
   private String runInOwnJvm(String option, Class<?> main, Object... arguments) throws Exception {
@@ -296,7 +294,7 @@ class ThreadsTest {
       while (!isOver) {
         try (Guard guard = lock.acquire()) {
           Thread.sleep(1);
-        } catch (InterruptedException | LockdException | OutOfMemoryError e) {
+        } catch (InterruptedException | LockdException | OutOfMemoryError _) {
           // A server continues with the next request.
         }
       }
@@ -308,7 +306,7 @@ class ThreadsTest {
         while (true) {
           report.add(new long[8]);
         }
-      } catch (OutOfMemoryError e) {
+      } catch (OutOfMemoryError _) {
         Thread.sleep(100);
         report.clear();
       }

@@ -31,7 +31,7 @@ final class Tracer {
       try {
         statement.execute(sql);
         return false;
-      } catch (Interruption e) {
+      } catch (Interruption _) {
         return true;
       } finally {
         countdown = -1;

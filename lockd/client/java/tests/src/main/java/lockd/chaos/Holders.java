@@ -74,7 +74,8 @@ final class Holders extends TimerTask {
 
   private String acquire(String lock) throws InterruptedException {
     long begun = System.nanoTime();
-    var guard = all.get(0).client().exclusive(lock).tryAcquire(ACQUIRE_WITHIN).map(Guard::detach);
+    var guard =
+        all.getFirst().client().exclusive(lock).tryAcquire(ACQUIRE_WITHIN).map(Guard::detach);
     boolean isInTime = System.nanoTime() - begun <= ACQUIRE_WITHIN.toNanos();
     return guard.isPresent() && isInTime ? "ok" : "no grant in time";
   }

@@ -129,7 +129,7 @@ public final class Worker {
     history.note(task, "lets_go", "until", Math.max(until, deadline(guard)));
     try {
       guard.close();
-    } catch (LockdException e) {
+    } catch (LockdException _) {
       history.note(task, "gives_up");
       return false;
     }
@@ -152,7 +152,7 @@ public final class Worker {
         return true;
       }
       history.note(task, "refused", "token", guard.token(), "until", deadline(guard));
-    } catch (IOException e) {
+    } catch (IOException _) {
       history.note(task, "no_answer");
     }
     return false;
@@ -163,7 +163,7 @@ public final class Worker {
       history.note(task, "reads");
       try {
         history.note(task, "saw", "token", store.read());
-      } catch (IOException e) {
+      } catch (IOException _) {
         history.note(task, "no_answer");
       }
     }

@@ -199,7 +199,7 @@ public final class Worker {
       try {
         nanos +=
             Long.parseLong(Files.readString(thread.toPath().resolve("schedstat")).split(" ")[0]);
-      } catch (IOException expected) {
+      } catch (IOException _) {
         // The thread has ended. The median of the rounds leaves out this distorted one.
       }
     }
