@@ -44,7 +44,9 @@ func Open(driverName, dataSourceName string, options ...PoolOption) (*sql.DB, er
 //     CONCURRENTLY, is refused. Run it on a connection of [Lock.Login].
 //   - A query outside a transaction commits before it returns. If its result exceeds 4 MiB, it
 //     commits later, so check [sql.Rows.Err].
-//   - Queries do not use a driver's RowsColumnScanner.
+//   - The rows that such a query has read before its commit no longer reach the driver's
+//     [driver.RowsColumnScanner]. pgx's arrays, ranges and JSON still scan as usual. For the
+//     special destinations of another driver, run the query in a transaction.
 //   - An open transaction keeps its lock even after [Lock.Unlock]. To take that lock again
 //     meanwhile, pass the same [Owner] to both acquisitions.
 //   - After a loss, every statement with the lock's context is refused. So with a job library, take

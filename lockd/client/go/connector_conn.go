@@ -81,9 +81,9 @@ func (c *wrappedConn) query(
 	if failed != nil {
 		return nil, failed
 	} else if s.stage != untouched && !c.phase.isOpen() {
-		return rows, rows.readAhead()
+		return withScanner(rows, c.inner), rows.readAhead()
 	}
-	return rows, nil
+	return withScanner(rows, c.inner), nil
 }
 
 func (c *wrappedConn) Prepare(text string) (driver.Stmt, error) {

@@ -95,8 +95,13 @@ func (r *wrappedRows) Next(row []driver.Value) error {
 }
 
 func (r *wrappedRows) read(row []driver.Value) error {
+	return r.advance(func() error { return driverNext(r.inner, row) })
+}
+
+// advance moves the driver to its next row, and ends the statement after the last one.
+func (r *wrappedRows) advance(next func() error) error {
 	if r.leave != nil && !r.isAtEnd {
-		switch err := r.inner.Next(row); {
+		switch err := next(); {
 		case err == nil:
 			return nil
 		case err != io.EOF:

@@ -52,10 +52,29 @@ func driverText(ctx context.Context, conn driver.Conn, query string) (text strin
 		return "", err
 	}
 	row := make([]driver.Value, max(len(rows.Columns()), 1))
-	if err = rows.Next(row); row[0] != nil {
+	if err = driverNext(rows, row); row[0] != nil {
 		text = fmt.Sprintf("%s", row[0])
 	}
 	return text, cmp.Or(err, closeRows())
+}
+
+// driverNext reads a row. The Next of a [driver.RowsColumnScanner] need not work.
+func driverNext(rows driver.Rows, row []driver.Value) error {
+	scanner, ok := rows.(driver.RowsColumnScanner)
+	if !ok {
+		return rows.Next(row)
+	}
+	if err := scanner.NextRow(); err != nil {
+		return err
+	}
+	for i := range row {
+		var value any
+		if err := scanner.ScanColumn(driver.ScanContext{}, i, &value); err != nil {
+			return err
+		}
+		row[i] = value
+	}
+	return nil
 }
 
 func driverPrepare(ctx context.Context, conn driver.Conn, text string) (driver.Stmt, error) {

@@ -5,6 +5,7 @@ package lockd
 import (
 	"context"
 	"reflect"
+	"strconv"
 	"strings"
 )
 
@@ -35,6 +36,32 @@ func pgConnText(ctx context.Context, conn pgConn, text string, values ...string)
 		return string(rows[0][0]), err
 	}
 	return "", err
+}
+
+// A pgxTypeMap is the *pgtype.Map of a connection of pgx.
+type pgxTypeMap interface {
+	Encode(oid uint32, format int16, value any, buffer []byte) ([]byte, error)
+	Scan(oid uint32, format int16, source []byte, destination any) error
+}
+
+// pgxTypeMapOf returns the type map of pgx's connection for database/sql, or nil.
+func pgxTypeMapOf(conn any) pgxTypeMap {
+	found, _ := get(get(conn, "Conn"), "TypeMap").(pgxTypeMap)
+	return found
+}
+
+// pgxScan converts a column's value as pgx would have converted the server's text.
+func pgxScan(types pgxTypeMap, typeName string, value, destination any) error {
+	const textFormat = 0
+	oid, _ := strconv.ParseUint(typeName, 10, 32) // pgx names an unknown type by its OID
+	if found := call(types, "TypeForName", strings.ToLower(typeName)); found[1].Bool() {
+		oid = found[0].Elem().FieldByName("OID").Uint()
+	}
+	text, err := types.Encode(uint32(oid), textFormat, value, []byte{}) // nil would stand for NULL
+	if err != nil {
+		return err
+	}
+	return types.Scan(uint32(oid), textFormat, text, destination)
 }
 
 // pgxExec calls Tx.Exec, which prepares no statement, and so takes a text of several.
