@@ -10,6 +10,19 @@ import { after } from 'node:test';
 
 type User = Pick<SpawnOptions, 'uid' | 'gid'>;
 
+/** `--test-timeout` limits each test, but neither a file's set-up nor its exit. */
+const FILE_MS_MAX = 1_200_000;
+
+const children = new Set<ChildProcess>();
+
+setTimeout(() => {
+  console.error(`${process.argv[1]} has not ended after ${FILE_MS_MAX / 60_000} minutes`);
+  for (const child of children) {
+    child.kill('SIGKILL');
+  }
+  process.exit(1);
+}, FILE_MS_MAX).unref();
+
 const endings: (() => unknown)[] = [];
 
 after(async () => {
@@ -44,6 +57,7 @@ export async function start(
   { signal = 'SIGTERM', ...user }: User & { signal?: NodeJS.Signals } = {},
 ): Promise<{ running: ChildProcess; said: string }> {
   const running = spawn(file, words, { ...user, stdio: ['ignore', 'pipe', 'pipe'] });
+  children.add(running);
   const exit = once(running, 'exit');
   atEnd(async () => {
     running.kill(signal);
