@@ -122,10 +122,8 @@ export class Grant {
       const who = await this.origin.session.who(name);
       return who instanceof Failure || who.holders.some((holder) => holder.token === token);
     });
-    let timer: NodeJS.Timeout | undefined;
-    const unanswered = new Promise<boolean[]>((resolve) => {
-      timer = setTimeout(resolve, this.held.loss() === null ? INQUIRY_MS_MAX : 0, []);
-    });
+    const { promise: unanswered, resolve } = Promise.withResolvers<boolean[]>();
+    const timer = setTimeout(resolve, this.held.loss() === null ? INQUIRY_MS_MAX : 0, []);
     const areHeld = await Promise.race([Promise.all(asked), unanswered]);
     clearTimeout(timer);
     return this.held.loss() ?? (areHeld.includes(false) ? 'the cell has taken it away' : null);

@@ -41,11 +41,8 @@ export function textOf(given: unknown): string {
 export function submit(query: Submittable, rest: unknown[], connection: Connection): Submittable {
   const { send, session, isStrict } = connection;
   let isSent = false;
-  let markDecided = () => {};
   // Resolves when the query has been sent or refused.
-  const decided = new Promise<void>((resolve) => {
-    markDecided = resolve;
-  });
+  const { promise: decided, resolve: markDecided } = Promise.withResolvers<void>();
   const start = async () => {
     if (!(query instanceof Readable && query.destroyed)) {
       send(query, ...rest);

@@ -22,9 +22,7 @@ export const prismaLocks = {
     }): Promise<R> {
       const { bindings, mark } = currentContext();
       const locks = bindings.length > 0 ? bindings : mark !== undefined;
-      const turn = turns.get(locks) ?? nextTurn().then(() => turns.delete(locks));
-      turns.set(locks, turn);
-      await turn;
+      await turns.getOrInsertComputed(locks, () => nextTurn().then(() => turns.delete(locks)));
       return await query(args);
     },
   },

@@ -107,9 +107,7 @@ export class Session {
 
   /** Returns the session of a connection, which its strict and lax views share. */
   static of(wire: Wire): Session {
-    const session = sessions.get(wire.events) ?? new Session(wire);
-    sessions.set(wire.events, session);
-    return session;
+    return sessions.getOrInsertComputed(wire.events, () => new Session(wire));
   }
 
   private constructor(wire: Wire) {
@@ -246,7 +244,7 @@ export class Session {
       joined.keep(grant);
     }
     if (this.#isOpen && this.#isScopeChecked && !joined.lacksTickets()) {
-      // The tickets are in place. Skip `#enter`, because async contexts make each promise costly.
+      // The tickets are in place. Skip `#enter`, whose promises would slow each statement.
       joined.noteWork();
       return;
     }

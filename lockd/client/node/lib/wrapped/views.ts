@@ -76,8 +76,7 @@ export function memoized<T extends object>(
   const [strict, lax, originals] = [new WeakMap<T, T>(), new WeakMap<T, T>(), new WeakMap<T, T>()];
   return (given, isStrict) => {
     const [original, views] = [originals.get(given) ?? given, isStrict ? strict : lax];
-    const view = views.get(original) ?? make(original, isStrict);
-    views.set(original, view);
+    const view = views.getOrInsertComputed(original, () => make(original, isStrict));
     originals.set(view, original);
     return view;
   };
