@@ -1,5 +1,6 @@
 /** A lock that is held, and its loss. */
 
+import { AsyncResource } from 'node:async_hooks';
 import { setMaxListeners } from 'node:events';
 import { Failure, type Session } from './binding.js';
 import { inBlock, onLoan } from './context.js';
@@ -33,7 +34,7 @@ export class Lock {
 
   readonly #grant: Grant;
   readonly #transactions: OpenTransactions;
-  #lost: AbortController | undefined;
+  #lost: { signal: AbortSignal; abort(reason: string): void } | undefined;
 
   /** @internal */
   constructor(grant: Grant) {
@@ -61,7 +62,7 @@ export class Lock {
           held.delete(lock);
         }
         if (lock.#lost?.signal.aborted === false) {
-          lock.#lost.abort(lock.#grant.lost(reason));
+          lock.#lost.abort(reason);
         }
       }
     }
@@ -100,7 +101,8 @@ export class Lock {
 
   /**
    * Aborts if the lock is lost before it is released. Its reason is the `LockLost`. Listeners run
-   * on the event loop, so the next holder may have started before them.
+   * on the event loop, so the next holder may have started before them. They have the async context
+   * in which this property was first read.
    */
   get lost(): AbortSignal {
     if (this.#lost === undefined) {
@@ -108,8 +110,9 @@ export class Lock {
       // Remove the listener limit: any number of tasks can listen for the lock's loss, and Node.js
       // would warn of a leak.
       setMaxListeners(0, lost.signal);
-      this.#lost = lost;
-      const abort = (reason: string) => lost.abort(this.#grant.lost(reason));
+      // The addon's callbacks have no context, so a listener's late write could run unfenced.
+      const abort = AsyncResource.bind((reason: string) => lost.abort(this.#grant.lost(reason)));
+      this.#lost = { signal: lost.signal, abort };
       const reason = this.#grant.held.loss();
       if (reason === null) {
         this.#grant.held.onLoss(abort);
