@@ -67,7 +67,7 @@ const DISCONNECT = `
   await pool.end();
 `;
 
-for (const heading of ['Fence the work', 'Before you retry']) {
+for (const heading of ['Fence the work', 'In a transaction', 'Before you retry']) {
   test(`the manual's program under "${heading}" ships, and survives a disconnection`, async () => {
     const [setUp] = (await example('Fence the work')).split('await client.withLock');
     const shown = (await example(heading)).replace('await pool.end();', '');
