@@ -10,14 +10,15 @@ import { Redis } from 'ioredis';
 import { fence, withoutLocks } from 'lockd';
 import { client, config } from './cell.js';
 import { behind, postgres, redis } from './databases.js';
-import { pgPool } from './libraries.js';
+import { pgPool, postgresUrl } from './libraries.js';
 
 const own = await client();
 const [ofPostgres, ofRedis] = await Promise.all([postgres(), redis()]);
 
+const page = () => readFile(process.env.GUIDE ?? '../../../docs/clients/node.md', 'utf8');
+
 async function example(heading: string): Promise<string> {
-  const manual = process.env.GUIDE ?? '../../../docs/clients/node.md';
-  const [, section = ''] = (await readFile(manual, 'utf8')).split(`# ${heading}\n`);
+  const [, section = ''] = (await page()).split(`# ${heading}\n`);
   return /```js\n(.*?)```/s.exec(section)?.[1] ?? assert.fail(heading);
 }
 
@@ -88,6 +89,30 @@ test("the manual's program for Postgres.js ships", async (test) => {
   await run(`${setUp}${await example('With Postgres.js')}`);
   const { rows } = await withoutLocks(() => database.query('select shipped from orders'));
   assert.deepEqual(rows, [{ shipped: true }]);
+});
+
+test("the manual's recipe for MikroORM 7 fences a flush, and keeps the date parsers", async () => {
+  const row = (await page()).split('\n').find((it) => it.startsWith('| MikroORM 7 |')) ?? '';
+  const [, options, , , , makePool] = row.split('`');
+  const said = await run(`
+    import { EntitySchema, MikroORM } from '@mikro-orm/postgresql';
+    import { PostgresDialect } from 'kysely';
+    import { connect, fence } from 'lockd';
+    import pg from 'pg';
+    const properties = { id: { type: 'integer', primary: true, autoincrement: false } };
+    const Item = new EntitySchema({ name: 'Item', tableName: 'items', properties });
+    const clientUrl = '${postgresUrl(ofPostgres)}';
+    const orm = await MikroORM.init({ clientUrl, entities: [Item], ${options} });
+    ${makePool};
+    const [client, em] = [await connect(), orm.em.fork()];
+    await client.withLock('items/1', {}, async () => {
+      await em.persist(em.create(Item, { id: 1 })).flush();
+      console.log(await em.count(Item), await em.execute("SELECT date '2000-01-02' AS day"));
+    });
+    await em.count(Item).catch((error) => console.log(/has no lock/.test(error.message)));
+    await orm.close();
+  `);
+  assert.equal(said, "1 [ { day: '2000-01-02' } ]\ntrue\n");
 });
 
 /** Sends 300 requests on 12 connections, of which every tenth takes a lock. */

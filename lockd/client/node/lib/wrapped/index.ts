@@ -37,8 +37,8 @@ const VIEWS: [string[], (target: never, isStrict: boolean) => unknown][] = [
  * any other work gets `NoLock`.
  *
  * - Run the queries of an ORM's connection hooks in `withoutLocks`.
- * - After a loss, Sequelize, MikroORM and knex's own pool keep their connections, and with them any
- *   advisory locks.
+ * - After a loss, Sequelize, MikroORM 6 and knex's own pool keep their connections, and with them
+ *   any advisory locks.
  * - An open transaction keeps a lock after its release. Only the function that took the lock can
  *   then take it again; a helper needs `owner` and `reentries`.
  * - Outside of `withoutLocks`, a subclass with `#private` fields throws, unless it extends a class
