@@ -21,7 +21,7 @@ type Work = Pin<Box<dyn Future<Output = Result<Outcome, Exception>> + Send>>;
 /// A function that converts an operation's result to a Python object.
 type Outcome = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
-#[pyclass(frozen)]
+#[pyclass(frozen, generic)]
 pub(crate) struct Operation {
     /// The operation's future; `None` once it has finished or was cancelled.
     work: ProcessLocal<Mutex<Option<Work>>>,

@@ -5,14 +5,18 @@ import dataclasses
 import datetime
 import enum
 import functools
+import inspect
 import pathlib
 import uuid
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 import lockd
+
+if TYPE_CHECKING:
+    from decimal import Decimal
 
 pytestmark = pytest.mark.usefixtures("lockd_cell")
 client = lockd.Client()
@@ -84,6 +88,31 @@ def test_static_and_class_methods_keep_their_kind() -> None:
 
     assert Jobs.ship() == Jobs().ship() == 1
     assert asyncio.run(Jobs.cancel(2)) is Jobs
+
+
+def test_annotations_may_use_names_that_are_undefined_at_run_time() -> None:
+    class Shop:
+        @client.lock("orders/{order}")
+        def pay(self: Shop, order: int, price: Decimal, lock: lockd.Lock) -> list[Decimal]:
+            return [order, price, lock.name]
+
+    async def refund(price: Decimal) -> Decimal:
+        return price
+
+    assert Shop().pay(1, 2) == [1, 2, "orders/1"]
+    # FastAPI converts an argument to the type of its annotation.
+    assert inspect.signature(Shop.pay).parameters["order"].annotation is int
+    with client.lock("job") as lock:
+        for decorate in (client.lock("refunds/{price}"), lock.lend, lockd.without_locks):
+            assert asyncio.run(decorate(refund)(3)) == 3
+
+
+def test_the_signatures_of_the_public_interface_can_be_inspected() -> None:
+    for public in (getattr(lockd, it) for it in lockd.__all__):
+        for _, function in inspect.getmembers(public, inspect.isfunction):
+            inspect.signature(function)
+        if inspect.isfunction(public):
+            inspect.signature(public)
 
 
 def test_lend_and_without_locks_name_their_own_remedy_for_a_generator() -> None:

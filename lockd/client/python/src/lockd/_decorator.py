@@ -6,6 +6,7 @@ import functools
 import inspect
 import re
 import string
+from annotationlib import Format
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -54,7 +55,8 @@ def decorate(
             "a lock cannot decorate a generator, which would run after the release: use a `with` "
             "block inside it"
         )
-    inner = inspect.signature(function)
+    # An annotation may name a class that is defined later, or imported only for type checkers.
+    inner = inspect.signature(function, annotation_format=Format.FORWARDREF)
     outer = inner.replace(parameters=[it for it in inner.parameters.values() if it.name != LOCK])
     for name in names:
         _check_fields(name, outer)
