@@ -1,6 +1,8 @@
 """The lowest supported version of each library."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -26,3 +28,9 @@ def test_an_older_library_is_refused(lockd_cell: Any, monkeypatch: pytest.Monkey
     with lockd_cell.client().lock("job") as lock:
         with pytest.raises(lockd.InvalidArgument, match=r"redis 4\.5: upgrade it to 4\.6"):
             lock.fenced(redis.ConnectionPool())
+
+
+@pytest.mark.parametrize("module", ["lockd.django", "lockd.psycopg"])
+def test_a_library_that_is_imported_lazily_is_accepted(module: str) -> None:
+    source = f"import importlib; importlib.import_module({module!r})"
+    subprocess.run([sys.executable, "-X", "lazy_imports=all", "-c", source], check=True)

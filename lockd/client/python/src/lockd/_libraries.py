@@ -1,8 +1,8 @@
 """Recognizes the supported database libraries, and refuses their unsupported versions."""
 
 import re
-import sys
 from functools import lru_cache
+from importlib import import_module
 
 from lockd._errors import InvalidArgument
 
@@ -37,7 +37,8 @@ def _package_of_class(kind: type) -> str | None:
 def require_supported(package: str | None) -> None:
     if package is None or package not in LOWEST:
         return
-    module = sys.modules[package]
+    # With lazy imports, the caller's `import` statement may not have loaded the package yet.
+    module = import_module(package)
     # PyMySQL's `__version__` imitates that of mysqlclient.
     version = str(getattr(module, "VERSION", None) or module.__version__)
     found = tuple(map(int, re.findall(r"\d+", version)[:2]))
