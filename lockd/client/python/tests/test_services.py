@@ -34,6 +34,31 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeout(300)
 TICKET = sqlalchemy.text("select current_setting('fence.ticket', true)")
 
+MANAGE = """
+import multiprocessing
+from django.core.management import execute_from_command_line
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method("forkserver")
+    execute_from_command_line()
+"""
+SETTINGS = """
+DATABASES = {"default": {"ENGINE": "lockd.django.sqlite3", "NAME": "site.db"}}
+"""
+PARALLEL_TESTS = """
+import multiprocessing
+from django.db import connection
+from django.test import TestCase
+
+class First(TestCase):
+    def test_query(self):
+        assert multiprocessing.parent_process()
+        connection.cursor().execute("select 1")
+
+class Second(First):
+    pass
+"""
+
 
 def site(scenario: str, port: int, user: str = "app") -> list[str]:
     server = {"ENGINE": "lockd.django.postgresql", "HOST": "127.0.0.1", "PORT": port}
@@ -46,6 +71,19 @@ def test_django_allows_its_requests_and_commands_but_not_their_threads(
     port: int, scenario: str
 ) -> None:
     subprocess.run(site(scenario, port), check=True)
+
+
+@pytest.mark.lowest_versions
+def test_django_refuses_a_worker_process_that_lacks_its_parents_lock() -> None:
+    subprocess.run([sys.executable, Path(__file__).with_name("django_workers.py")], check=True)
+
+
+def test_django_allows_the_workers_of_its_parallel_tests(tmp_path: Path) -> None:
+    (tmp_path / "manage.py").write_text(MANAGE)
+    (tmp_path / "site_settings.py").write_text(SETTINGS)
+    (tmp_path / "test_site.py").write_text(PARALLEL_TESTS)
+    command = [sys.executable, "manage.py", "test", "--settings=site_settings", "--parallel=2"]
+    subprocess.run(command, check=True, cwd=tmp_path)
 
 
 def test_the_development_server_of_django_starts(port: int) -> None:
