@@ -16,7 +16,7 @@ import time
 import traceback
 
 from lockd import _lockd
-from lockd._threads import are_threads_patched, ending, wait_readable
+from lockd._threads import are_threads_patched, ending, start_thread, wait_readable
 
 _LOGGER = logging.getLogger("lockd.client")
 # Without a handler, Python would print the warnings, and cron would mail them.
@@ -54,7 +54,7 @@ class _Forwarder:
             self._wakeups.take()
             self._turn.acquire()
             try:
-                threading.Thread(target=self._take_turn, name="lockd-log", daemon=True).start()
+                start_thread("lockd-log", self._take_turn)
             except RuntimeError:
                 # The program is ending or has too many threads. The events stay queued.
                 self._turn.release()

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from lockd._lockd import Held
 from lockd._options import seconds
-from lockd._threads import ending
+from lockd._threads import ending, start_thread
 from lockd._waiting import wait, wait_async
 
 _ENDING = "the program is ending"
@@ -54,9 +54,7 @@ class Lost:
             if reason == _ENDING or (reason is not None and not ending.is_set()):
                 call(reason)
 
-        thread = threading.Thread(target=watch, name="lockd-lost", daemon=True)
-        thread.start()
-        self._callbacks.append(thread)
+        self._callbacks.append(start_thread("lockd-lost", watch))
 
     def _is_held(self) -> bool:
         return not self._held.is_released and self.reason in (None, _ENDING)

@@ -7,6 +7,7 @@ import time
 import weakref
 from collections import deque
 
+from lockd._threads import start_thread
 lazy from lockd._hold import Hold
 
 DEFERRED_SECONDS_MAX = 3
@@ -27,7 +28,7 @@ class _Watcher:
     def _start(self) -> None:
         if self._deadlines and self._is_running.acquire(blocking=False):
             try:
-                threading.Thread(target=self._run, name="lockd-overdue", daemon=True).start()
+                start_thread("lockd-overdue", self._run)
             except RuntimeError:
                 # The program is ending or has too many threads. The release must continue.
                 self._is_running.release()

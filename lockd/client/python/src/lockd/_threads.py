@@ -3,7 +3,11 @@
 import _thread
 import importlib
 import select
+import sys
 import threading
+import warnings
+from collections.abc import Callable
+from contextvars import Context
 from types import BuiltinFunctionType, ModuleType
 
 from lockd._lockd import Wakeups
@@ -15,6 +19,29 @@ POLL_SECONDS_MAX = 1_000_000
 
 # Set when the program ends, before its clients are closed.
 ending = threading.Event()
+
+
+def start_thread(name: str, run: Callable[[], object]) -> threading.Thread:
+    """Start a daemon thread without the caller's locks, even if threads inherit contexts."""
+    thread = threading.Thread(target=run, name=name, daemon=True, context=Context())
+    thread.start()
+    return thread
+
+
+def warn_if_threads_inherit() -> None:
+    """Warn that a wrapped pool cannot notice a thread that lacks its caller's lock.
+
+    An inherited context looks the same as one that `asyncio.to_thread` has passed on for one call.
+    """
+    if sys.flags.thread_inherit_context:
+        warnings.warn(
+            "threads inherit their creator's context in this interpreter, so an executor's thread "
+            "keeps the lock or the `without_locks` under which it started. Later work there can "
+            "run unfenced, or under another lock, without `NoLock`: start Python with "
+            "`-X thread_inherit_context=0`",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 def are_threads_patched() -> bool:

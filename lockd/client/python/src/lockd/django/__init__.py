@@ -6,6 +6,7 @@ For another backend, such as PostGIS, put `FenceMixin` first among a `DatabaseWr
 The driver can be psycopg, psycopg2, mysqlclient or PyMySQL.
 
 Requests and management commands count as `without_locks`, and the threads that they start do not.
+Neither do the workers of `multiprocessing`'s start method `forkserver`.
 With `"LOCKD_STRICT": False` in a database's settings, all work on that database counts so.
 
 Django loads the default database's backend at its start, and others at their first use, which is
@@ -30,6 +31,7 @@ from lockd._errors import LockLost
 from lockd._libraries import require_supported
 from lockd._options import flag
 from lockd._proxy import Proxy, unwrapped
+from lockd._threads import warn_if_threads_inherit
 from lockd._wrapper import drivers
 from lockd.django import _backups, _entry_points
 
@@ -38,6 +40,7 @@ __all__ = ["FenceMixin"]
 _db = import_module("django.db")
 _atomic = import_module("django.db.transaction").atomic
 require_supported("django")
+warn_if_threads_inherit()
 _entry_points.watch()
 
 # Django has no type annotations.
