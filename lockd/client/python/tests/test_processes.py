@@ -140,6 +140,18 @@ def keep_a_lock(config: Path) -> None:
     kept.append(lockd.connect(config, ttl=600).lock("task's").acquire())
 
 
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+def test_a_worker_in_a_new_interpreter_gives_its_locks_back(
+    cell: Cell, client: lockd.Client, method: str
+) -> None:
+    source = f"import lockd; lockd.connect({str(cell.config)!r}, ttl=600).lock('new').acquire()"
+    work = multiprocessing.get_context(method).Process(target=exec, args=[source])
+    work.start()
+    work.join(PATIENCE)
+    assert work.exitcode == 0
+    client.lock("new", wait=0).acquire().release()
+
+
 def test_a_worker_of_celery_gives_its_locks_back(cell: Cell, client: lockd.Client) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)

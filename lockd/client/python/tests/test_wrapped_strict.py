@@ -45,6 +45,26 @@ def test_a_transaction_that_a_lock_has_joined_needs_no_context(engine: sqlalchem
     assert rows(engine) == [1, 2]
 
 
+def test_an_eager_task_inherits_locks_and_keeps_its_own(engine: sqlalchemy.Engine) -> None:
+    async def child(order: int) -> int:
+        put(engine, order)
+        async with client.lock(f"orders/{order}") as lock:
+            await asyncio.sleep(0)
+            put(engine, order + 10)
+        return lock.fenced_transactions
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+        async with client.lock("job") as lock:
+            assert await asyncio.gather(child(1), child(2)) == [1, 1]
+        assert lock.fenced_transactions == 4
+        with pytest.raises(lockd.NoLock, match="has no lock"):
+            put(engine, 0)
+
+    asyncio.run(main())
+    assert rows(engine) == [1, 2, 11, 12]
+
+
 def test_a_shared_lock_has_a_block(engine: sqlalchemy.Engine) -> None:
     with client.lock("prices", shared=True):
         put(engine, 1)
