@@ -1,5 +1,6 @@
 import os
 from collections.abc import Mapping, Sequence
+from types import GenericAlias
 from typing import Any, Self, final
 
 __all__ = [
@@ -22,6 +23,7 @@ __all__ = [
 
 @final
 class Operation[T]:
+    def __class_getitem__(cls, key: Any) -> GenericAlias: ...
     def poll(self, wakeups: Wakeups, key: int) -> tuple[T] | None: ...
     def cancel(self) -> None: ...
 
