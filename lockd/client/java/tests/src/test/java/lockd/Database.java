@@ -136,7 +136,7 @@ enum Database {
 
     @Override
     String url(int port) {
-      return "jdbc:mariadb://127.0.0.1:" + port + "/shop?user=app";
+      return "jdbc:mariadb://127.0.0.1:" + port + "/shop?user=app&sslMode=disable";
     }
   };
 

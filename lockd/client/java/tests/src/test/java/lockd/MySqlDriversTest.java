@@ -47,7 +47,9 @@ class MySqlDriversTest {
 
   MySqlDriversTest(String driver) throws Exception {
     this.driver = driver;
-    pool.setJdbcUrl(MARIADB.url().replace("mariadb", driver));
+    String url = MARIADB.url().replace("mariadb", driver);
+    // MySQL's driver has other values for sslMode, and its default verifies no certificate.
+    pool.setJdbcUrl(driver.equals("mysql") ? url.replace("&sslMode=disable", "") : url);
   }
 
   @AfterEach

@@ -184,7 +184,8 @@ class StatementsTest {
       database.url();
     }
     int port = MYSQLD == null ? database.direct : startMySql();
-    String url = "jdbc:mariadb://127.0.0.1:" + port + "/?user=root&allowMultiQueries=true";
+    String url =
+        "jdbc:mariadb://127.0.0.1:" + port + "/?user=root&allowMultiQueries=true&sslMode=disable";
     try (Connection db = DriverManager.getConnection(url)) {
       send(db, "create user r");
     }

@@ -81,6 +81,9 @@ public final class Worker {
     String[] login = uri.getUserInfo().split(":");
     var pool = new HikariDataSource();
     pool.setJdbcUrl("jdbc:" + driver + "://" + uri.getHost() + ":" + uri.getPort() + uri.getPath());
+    if (driver.equals("mariadb")) {
+      pool.addDataSourceProperty("sslMode", "disable");
+    }
     pool.setUsername(login[0]);
     pool.setPassword(login[1]);
     pool.setMaximumPoolSize(1);

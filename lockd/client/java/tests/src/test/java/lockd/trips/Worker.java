@@ -49,6 +49,9 @@ public final class Worker {
     String[] login = uri.getUserInfo().split(":");
     var pool = new HikariDataSource();
     pool.setJdbcUrl("jdbc:" + uri.toString().replace(uri.getUserInfo() + "@", ""));
+    if (uri.getScheme().equals("mariadb")) {
+      pool.addDataSourceProperty("sslMode", "disable");
+    }
     pool.setUsername(login[0]);
     pool.setPassword(login[1]);
     pool.setMaximumPoolSize(1);
