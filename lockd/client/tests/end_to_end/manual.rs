@@ -82,12 +82,14 @@ async fn a_leader_campaigns_again_after_a_loss_and_resigns_at_a_signal() {
 /// Starts an example, which `cargo test` builds together with the tests.
 fn start(cell: &DevCell, name: &str, arguments: &[&str]) -> Process {
     let tests = std::env::current_exe().expect("a path");
-    let mut command = Command::new(tests.with_file_name("../examples").join(name));
+    let mut places = tests.ancestors().map(|it| it.join("examples").join(name));
+    let example = places.find(|it| it.is_file());
+    let mut command =
+        Command::new(example.expect("`cargo build -p lockd-client --examples` builds the example"));
     command.args(arguments).stdout(Stdio::piped());
     command.env_remove("LOCKD_IDENTITY");
     command.env("LOCKD_CONFIG", cell.client_config());
-    let started = Process::spawn_without_log(name, &mut command);
-    started.expect("`cargo build -p lockd-client --examples` builds the example")
+    Process::spawn_without_log(name, &mut command).expect("it starts")
 }
 
 /// Reads the line "`activity` with token N", and returns the token.
