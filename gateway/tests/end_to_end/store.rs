@@ -1,5 +1,7 @@
 //! The embedded store over HTTP, as a client sees it.
 
+mod upgrading;
+
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
