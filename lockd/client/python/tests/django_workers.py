@@ -1,5 +1,6 @@
 """A Django command whose workers come from a fork server."""
 
+import sys
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 
@@ -30,9 +31,8 @@ def query_under_own_lock() -> int:
         return lock.fenced_transactions
 
 
-def holder() -> None:
+def holder(workers: ProcessPoolExecutor) -> None:
     query()
-    workers = ProcessPoolExecutor(1, get_context("forkserver"))
     with lockd.testing.Cell() as cell, cell.client().lock("job"), workers:
         assert isinstance(workers.submit(query).exception(), lockd.NoLock)
         workers.submit(query_without_locks).result()
@@ -40,4 +40,6 @@ def holder() -> None:
 
 
 if __name__ == "__main__":
-    holder()
+    holder(ProcessPoolExecutor(1, get_context("forkserver")))
+    if sys.platform == "linux":
+        holder(ProcessPoolExecutor(1))

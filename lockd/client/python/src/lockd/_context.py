@@ -20,6 +20,7 @@ lazy from lockd._hold import Hold
 
 _BOUND: ContextVar[tuple[Binding, ...]] = ContextVar("lockd_locks", default=())
 _IS_MARKED: ContextVar[bool] = ContextVar("lockd_without_locks", default=False)
+_IS_MARKED_WHILE: ContextVar[Callable[[], bool]] = ContextVar("lockd_condition", default=bool)
 # Serves only for its tokens, which recognize a context. A token of `_BOUND` would keep a copy of
 # all outer bindings for each block.
 _PROBE: ContextVar[None] = ContextVar("lockd_probe")
@@ -168,7 +169,7 @@ def in_force(*, strict: bool) -> Iterator[Binding]:
 
 
 def is_unlocked_allowed(*, strict: bool) -> bool:
-    return not strict or _IS_MARKED.get()
+    return not strict or _IS_MARKED.get() or _IS_MARKED_WHILE.get()()
 
 
 def runs_unfenced(*, strict: bool) -> bool:
@@ -181,6 +182,11 @@ def runs_unfenced(*, strict: bool) -> bool:
 def mark() -> None:
     """Give the current context the mark of `without_locks` for good. Its locks stay."""
     _IS_MARKED.set(True)
+
+
+def mark_while(condition: Callable[[], bool]) -> None:
+    """Give the current context that mark for each statement at which `condition` holds."""
+    _IS_MARKED_WHILE.set(condition)
 
 
 def forget_ended() -> None:

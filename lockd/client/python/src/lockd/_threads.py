@@ -5,11 +5,10 @@ import importlib
 import select
 import sys
 import threading
-import warnings
 from collections.abc import Callable
-from contextvars import Context
 from types import BuiltinFunctionType, ModuleType
 
+from lockd._errors import InvalidArgument
 from lockd._lockd import Wakeups
 
 _GREEN_SELECT = {"gevent": "gevent.select", "eventlet": "eventlet.green.select"}
@@ -22,25 +21,22 @@ ending = threading.Event()
 
 
 def start_thread(name: str, run: Callable[[], object]) -> threading.Thread:
-    """Start a daemon thread without the caller's locks, even if threads inherit contexts."""
-    thread = threading.Thread(target=run, name=name, daemon=True, context=Context())
+    """Start a daemon thread."""
+    thread = threading.Thread(target=run, name=name, daemon=True)
     thread.start()
     return thread
 
 
-def warn_if_threads_inherit() -> None:
-    """Warn that a wrapped pool cannot notice a thread that lacks its caller's lock.
+def require_threads_without_context() -> None:
+    """Refuse an interpreter in which a wrapped pool cannot notice a thread that lacks its lock.
 
     An inherited context looks the same as one that `asyncio.to_thread` has passed on for one call.
     """
     if sys.flags.thread_inherit_context:
-        warnings.warn(
+        raise InvalidArgument(
             "threads inherit their creator's context in this interpreter, so an executor's thread "
-            "keeps the lock or the `without_locks` under which it started. Later work there can "
-            "run unfenced, or under another lock, without `NoLock`: start Python with "
-            "`-X thread_inherit_context=0`",
-            RuntimeWarning,
-            stacklevel=2,
+            "would keep the lock or the `without_locks` under which it started, and later work "
+            "there could run unfenced: start Python with `-X thread_inherit_context=0`"
         )
 
 

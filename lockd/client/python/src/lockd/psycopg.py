@@ -16,13 +16,13 @@ import psycopg_pool
 from lockd._libraries import require_supported
 from lockd._options import flag
 from lockd._proxy import Proxy
-from lockd._threads import warn_if_threads_inherit
+from lockd._threads import require_threads_without_context
 from lockd._wrapper.drivers import wrap
 
 __all__ = ["AsyncConnectionPool", "ConnectionPool"]
 
 require_supported("psycopg_pool")
-warn_if_threads_inherit()
+require_threads_without_context()
 
 
 if TYPE_CHECKING:

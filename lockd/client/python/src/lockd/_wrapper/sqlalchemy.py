@@ -18,7 +18,7 @@ from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 from lockd._context import runs_unfenced
 from lockd._errors import InvalidArgument
 from lockd._libraries import require_supported
-from lockd._threads import warn_if_threads_inherit
+from lockd._threads import require_threads_without_context
 from lockd._wrapper import drivers, sqlalchemy_async, sqlalchemy_sessions
 
 _DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "mysqldb", "asyncmy", "aiomysql")
@@ -38,7 +38,7 @@ def install(target: Any, *, strict: bool) -> None:
             )
         return
     _check(engine)
-    warn_if_threads_inherit()
+    require_threads_without_context()
     is_shared = isinstance(engine.pool, (StaticPool, SingletonThreadPool))
     driver, is_async = dialect.driver, dialect.is_async
 

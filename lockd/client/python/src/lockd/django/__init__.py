@@ -31,7 +31,7 @@ from lockd._errors import LockLost
 from lockd._libraries import require_supported
 from lockd._options import flag
 from lockd._proxy import Proxy, unwrapped
-from lockd._threads import warn_if_threads_inherit
+from lockd._threads import require_threads_without_context
 from lockd._wrapper import drivers
 from lockd.django import _backups, _entry_points
 
@@ -40,7 +40,7 @@ __all__ = ["FenceMixin"]
 _db = import_module("django.db")
 _atomic = import_module("django.db.transaction").atomic
 require_supported("django")
-warn_if_threads_inherit()
+require_threads_without_context()
 _entry_points.watch()
 
 # Django has no type annotations.

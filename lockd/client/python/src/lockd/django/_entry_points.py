@@ -4,18 +4,16 @@ The mark is in the context, which an ASGI server may reset, and which Django may
 receivers. So the threads are remembered too, and mark the context in which they use a database.
 """
 
+import multiprocessing
 import sys
 import threading
 from importlib import import_module
 from weakref import WeakSet
 
-from lockd._context import forget_ended, mark
+from lockd._context import forget_ended, mark, mark_while
 
 # The name of the thread in which `runserver` runs its command, beside the reloader.
 _RUNSERVER = "django-main-thread"
-
-# A fork server's processes keep its command line, which imports this module of Python.
-_HAS_FORK_SERVER = any("from multiprocessing.forkserver import" in it for it in sys.orig_argv)
 
 # Under ASGI, each request has a thread of its own for its signals and its use of the database.
 _REQUEST_THREADS: WeakSet[threading.Thread] = WeakSet()
@@ -28,20 +26,24 @@ def watch() -> None:
 
 def mark_if_entry_thread() -> None:
     thread = threading.current_thread()
-    is_command = thread is threading.main_thread() and not _is_worker()
-    if is_command or thread.name == _RUNSERVER or thread in _REQUEST_THREADS:
+    if thread.name == _RUNSERVER or thread in _REQUEST_THREADS:
         mark()
+    elif thread is threading.main_thread():
+        # A worker does not yet know what it is while it imports the modules that set Django up.
+        mark_while(_is_command)
 
 
-def _is_worker() -> bool:
-    """Return whether this process comes from a fork server, and so may work for a lock's holder.
+def _is_command() -> bool:
+    """Return false in a worker from a fork server, which may work for a lock's holder.
 
     That start method is the default of `multiprocessing` on Linux, and passes no context on. The
     workers of `manage.py test --parallel` are part of a command.
     """
-    # `multiprocessing.parent_process()` is still `None` while a worker imports the program's
-    # modules, which may set Django up.
-    return _HAS_FORK_SERVER and "django.test.runner" not in sys.modules
+    return (
+        multiprocessing.parent_process() is None
+        or multiprocessing.get_start_method(allow_none=True) != "forkserver"
+        or "django.test.runner" in sys.modules
+    )
 
 
 def _begin_request(**_: object) -> None:
