@@ -10,6 +10,8 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.WeakHashMap;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
 /**
@@ -23,8 +25,8 @@ final class Coverage {
         "the gateway or its fence is too old to fence whole transactions: upgrade the gateway, and"
             + " run `gateway install`"),
     OLD_DRIVER(
-        "the JDBC driver is older than lockd supports: use at least pgjdbc 42.2, MariaDB"
-            + " Connector/J 2.7 or MySQL Connector/J 8.0"),
+        "the JDBC driver is older than lockd supports: use at least pgjdbc 42.7.6, MariaDB"
+            + " Connector/J 2.7 or MySQL Connector/J 8.4"),
     UNWRAPPED(
         "an unwrapped object of the driver has no tickets in auto-commit mode: call"
             + " setAutoCommit(false) first, or unwrap in Lockd.withoutLocks"),
@@ -64,12 +66,15 @@ final class Coverage {
   /** The most tickets of one transaction, replaced ones included, that a gateway remembers. */
   static final int TRANSACTION_TICKETS_MAX = 256;
 
+  private static final Pattern PATCH = Pattern.compile("\\d+\\.\\d+\\.(\\d{1,9})");
+
+  /** Before 42.7.6, pgjdbc cannot abort a connection, because Java has no security manager. */
   private static final Map<String, int[]> OLDEST_DRIVERS =
       Map.of(
           "PostgreSQL JDBC Driver",
-          new int[] {42, 2},
+          new int[] {42, 7, 6},
           "PostgreSQL Native Driver",
-          new int[] {42, 2},
+          new int[] {42, 7, 6},
           "MariaDB Connector/J",
           new int[] {2, 7},
           "MySQL Connector Java",
@@ -170,7 +175,9 @@ final class Coverage {
   }
 
   private static void checkDriver(DatabaseMetaData driver) throws SQLException {
-    int[] version = {driver.getDriverMajorVersion(), driver.getDriverMinorVersion()};
+    Matcher found = PATCH.matcher("" + driver.getDriverVersion());
+    int patch = found.find() ? Integer.parseInt(found.group(1)) : 0;
+    int[] version = {driver.getDriverMajorVersion(), driver.getDriverMinorVersion(), patch};
     if (Arrays.compare(version, OLDEST_DRIVERS.getOrDefault(driver.getDriverName(), version)) < 0) {
       throw Gap.OLD_DRIVER.refusal();
     }

@@ -8,6 +8,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.List;
+import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 
@@ -27,6 +28,23 @@ class PostgresDriverTest {
     db.close();
     fenced.close();
     client.close();
+  }
+
+  @Test
+  void releaseThatCannotAbortAConnectionIsRefused() throws Exception {
+    Tracer tracer = new Tracer();
+    try (Lockd own = Cell.shared().connect();
+        var plain = Database.POSTGRESQL.pool(1);
+        var _ = own.exclusive("old-pgjdbc").acquire()) {
+      var source = own.fence(tracer.wrap(DataSource.class, plain));
+      try (Connection db = source.getConnection()) {
+        tracer.driverVersion = "42.7.5";
+        var refused = assertThrows(SQLException.class, () -> Dialect.send(db, "select 1"));
+        assertTrue(refused.getMessage().contains("pgjdbc 42.7.6"), refused.getMessage());
+        tracer.driverVersion = "42.7.6";
+        Dialect.send(db, "select 1");
+      }
+    }
   }
 
   @Test

@@ -16,6 +16,9 @@ final class Tracer {
   volatile boolean hasOldGateway;
   volatile boolean hasOldDriver;
 
+  /** Replaces the text of the driver's version, unless it is null. */
+  volatile String driverVersion;
+
   /** An error from outside the driver, such as a full heap. */
   static final class Interruption extends Error {
     private static final long serialVersionUID = 1;
@@ -50,6 +53,8 @@ final class Tracer {
         (proxy, method, arguments) -> {
           if (hasOldDriver && method.getName().equals("getDriverMajorVersion")) {
             return 1;
+          } else if (driverVersion != null && method.getName().equals("getDriverVersion")) {
+            return driverVersion;
           } else if (arguments != null && arguments[0] instanceof String sql) {
             texts.add(sql);
             arguments[0] = hasOldGateway && sql.contains("scope") ? "SELECT 'observe'" : sql;
