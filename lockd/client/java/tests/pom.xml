@@ -158,10 +158,11 @@
     <profile>
       <id>oldest</id>
       <properties>
-        <spring-boot.version>3.2.0</spring-boot.version>
+        <!-- Earlier releases cannot scan the class files of Java 25. -->
+        <spring-boot.version>3.4.4</spring-boot.version>
         <shedlock.version>5.0.0</shedlock.version>
         <mybatis.version>3.5.0</mybatis.version>
-        <flyway.version>9.22.3</flyway.version>
+        <flyway.version>10.20.1</flyway.version>
         <mariadb.version>2.7.6</mariadb.version>
       </properties>
       <dependencyManagement>
@@ -169,12 +170,12 @@
           <dependency>
             <groupId>org.postgresql</groupId>
             <artifactId>postgresql</artifactId>
-            <version>42.2.29</version>
+            <version>42.7.6</version>
           </dependency>
           <dependency>
             <groupId>com.mysql</groupId>
             <artifactId>mysql-connector-j</artifactId>
-            <version>8.0.33</version>
+            <version>8.4.0</version>
           </dependency>
         </dependencies>
       </dependencyManagement>

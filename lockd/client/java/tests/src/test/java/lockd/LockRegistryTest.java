@@ -24,6 +24,7 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.EnumSource;
+import org.springframework.core.type.classreading.SimpleMetadataReaderFactory;
 import org.springframework.dao.DataAccessException;
 import org.springframework.dao.TransientDataAccessException;
 import org.springframework.integration.leader.AbstractCandidate;
@@ -44,6 +45,14 @@ class LockRegistryTest {
   @AfterEach
   void close() {
     client.close();
+  }
+
+  /** A release of Spring that fails here cannot start an application, so it is not supported. */
+  @Test
+  void springCanScanTheClassFilesOfThisJavaRelease() throws Exception {
+    String name = LockdLockRegistry.class.getName();
+    var reader = new SimpleMetadataReaderFactory().getMetadataReader(name);
+    assertEquals(name, reader.getClassMetadata().getClassName());
   }
 
   @Test

@@ -48,8 +48,13 @@ class MySqlDriversTest {
   MySqlDriversTest(String driver) throws Exception {
     this.driver = driver;
     String url = MARIADB.url().replace("mariadb", driver);
-    // MySQL's driver has other values for sslMode, and its default verifies no certificate.
-    pool.setJdbcUrl(driver.equals("mysql") ? url.replace("&sslMode=disable", "") : url);
+    if (driver.equals("mysql")) {
+      // MySQL's driver has other values for sslMode, and its default verifies no certificate.
+      url = url.replace("&sslMode=disable", "");
+      // MariaDB Connector/J 2 would accept this URL too.
+      pool.setDriverClassName("com.mysql.cj.jdbc.Driver");
+    }
+    pool.setJdbcUrl(url);
   }
 
   @AfterEach
