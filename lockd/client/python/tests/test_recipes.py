@@ -74,20 +74,29 @@ def test_a_script_waits_for_its_turn(here: Path) -> None:
     assert log[1::2] == ["ends", "ends"]
 
 
+# Celery can hang if it gets SIGTERM while it opens its schedule, so this reports the end of that.
+BEAT = """
+import pathlib, celery, celery.signals
+app = celery.Celery(broker="memory://")
+
+@celery.signals.beat_init.connect
+def started(**_):
+    pathlib.Path("started").touch()
+"""
+
+
 def test_one_scheduler_of_celery_runs_and_the_next_one_stands_by(here: Path) -> None:
     machines = [here / "first", here / "second"]
     schedulers = []
     for machine in machines:
         machine.mkdir()
-        (machine / "shop.py").write_text("import celery\napp = celery.Celery(broker='memory://')\n")
+        (machine / "shop.py").write_text(BEAT)
         schedulers.append(
             subprocess.Popen(["sh", "-c", f"exec {recipe('One active')}"], cwd=machine)
         )
 
     def running() -> list[int]:
-        """Those that have written their schedule."""
-        schedules = [list(machine.glob("celerybeat-schedule*")) for machine in machines]
-        return [at for at, schedule in enumerate(schedules) if schedule]
+        return [at for at, machine in enumerate(machines) if (machine / "started").exists()]
 
     try:
         while len(active := running()) == 0:
