@@ -73,6 +73,7 @@ def empty_context() -> None:
     """Drop the locks that an earlier test has not released, and the mark that Django has set."""
     _context._BOUND.set(())  # noqa: SLF001
     _context._IS_MARKED.set(False)  # noqa: SLF001
+    _context.mark_while(bool)
 
 
 @pytest.fixture(scope="session")
