@@ -117,6 +117,9 @@ def test_a_closed_idle_connection_is_replaced(client: lockd.Client, shared: redi
         (idle,) = idle_connections(shared)
         idle.send_command("QUIT")
         idle.read_response()
+        # The gateway closes the connection only after that reply, so wait for its end.
+        with pytest.raises(redis.ConnectionError, match="closed by server"):
+            idle.read_response(disconnect_on_error=False)
         with lock.fenced(shared) as bound:
             assert bound.set("order:42", "shipped")
             assert bound.client_id() != before
