@@ -6,7 +6,7 @@ For another backend, such as PostGIS, put `FenceMixin` first among a `DatabaseWr
 The driver can be psycopg, psycopg2, mysqlclient or PyMySQL.
 
 Requests and management commands count as `without_locks`, and the threads that they start do not.
-Neither do the workers of `multiprocessing`'s start method `forkserver`.
+Neither do the workers of `multiprocessing`, unless their start method is `fork`.
 With `"LOCKD_STRICT": False` in a database's settings, all work on that database counts so.
 
 Django loads the default database's backend at its start, and others at their first use, which is

@@ -34,14 +34,14 @@ def mark_if_entry_thread() -> None:
 
 
 def _is_command() -> bool:
-    """Return false in a worker from a fork server, which may work for a lock's holder.
+    """Return false in a worker of `multiprocessing` that may work for a holder without its lock.
 
-    That start method is the default of `multiprocessing` on Linux, and passes no context on. The
-    workers of `manage.py test --parallel` are part of a command.
+    Only the start method `fork` passes the context on. The workers of `manage.py test --parallel`
+    are part of a command.
     """
     return (
         multiprocessing.parent_process() is None
-        or multiprocessing.get_start_method(allow_none=True) != "forkserver"
+        or multiprocessing.get_start_method(allow_none=True) == "fork"
         or "django.test.runner" in sys.modules
     )
 
