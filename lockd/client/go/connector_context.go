@@ -79,7 +79,8 @@ func (c *wrappedConn) locksOf(ctx context.Context) (locks []*Lock) {
 
 // noLock builds an [ErrNoLock] from its cause and its first remedy.
 func noLock(format string, arguments ...any) error {
-	const unfenced = ". If the work needs no lock, pass it lockd.WithoutLocks(ctx)"
+	const unfenced = ". If the work needs no lock, pass it lockd.WithoutLocks(ctx). " +
+		"Under `lockd lock --login`, open the pool with lockd.Strict(false)"
 	return withOutcome(errorf(ErrNoLock, format+unfenced, arguments...), Unknown)
 }
 

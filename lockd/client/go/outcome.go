@@ -129,7 +129,9 @@ func (e *outcomeError) Error() string {
 	if inner, _ := markOf(e.error); max(e.outcome, inner) == RolledBack {
 		return text
 	}
-	if e.outcome == RolledBack || (refusal != ErrFenceUnavailable && refusal != ErrMisplacedTicket) {
+	canResend := refusal == ErrFenceUnavailable || refusal == ErrMisplacedTicket ||
+		errors.Is(e.error, ErrNoLock)
+	if e.outcome == RolledBack || !canResend {
 		return text + "; " + advice[e.outcome]
 	}
 	// A library may have quoted the statement's error, whose advice this outcome includes.

@@ -26,8 +26,9 @@ func expectNoLock(t *testing.T, err error) {
 	t.Helper()
 	expect(t, err, lockd.ErrNoLock)
 	equal(t, lockd.OutcomeOf(err), lockd.Unknown)
-	remedies := regexp.MustCompile(`Lend|WithoutLocks`).FindAllString(err.Error(), -1)
-	equal(t, list(remedies), "Lend,WithoutLocks")
+	remedies := regexp.MustCompile(`Lend|WithoutLocks|Strict|\w+ fenced work`)
+	equal(t, list(remedies.FindAllString(err.Error(), -1)),
+		"Lend,WithoutLocks,Strict,earlier fenced work")
 }
 
 func TestEachCallWithoutAContextIsRefusedBeforeItRuns(t *testing.T) {

@@ -26,7 +26,7 @@ const insert = (table = 'plain_items') => `INSERT INTO ${table} VALUES (${++last
 const locked = <T>(work: (lock: Lock) => T | Promise<T>) =>
   own.withLock(`items/${++lastItem}`, {}, work);
 const NO_LOCK = { name: 'NoLock', code: 'NO_LOCK', outcome: 'unknown' };
-const NOTHING = { ...NO_LOCK, message: /has no lock.*`lock\.lend`.*`withoutLocks`/ };
+const NOTHING = { ...NO_LOCK, message: /has no lock.*`lock\.lend`.*`withoutLocks`.*strict/ };
 const ENDED = { ...NO_LOCK, message: /block has ended.*`lock\.lend`.*`withoutLocks`/ };
 
 for (const name of ['pg', 'pg, lowest version', 'mysql2']) {

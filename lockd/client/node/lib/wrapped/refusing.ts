@@ -38,7 +38,8 @@ export function refusalOfContext(
     lack === 'nothing'
       ? 'this statement has no lock, so the wrapped pool did not run it: if it belongs to a job, ' +
           "give it the job's lock with `lock.lend` (or `AsyncResource.bind` for a callback); if " +
-          'it needs no lock, run it in `withoutLocks`'
+          'it needs no lock, run it in `withoutLocks`; under `lockd lock --login`, wrap the pool ' +
+          'with `{ strict: false }`'
       : `lock ${lack.name}: its block has ended, so the wrapped pool did not run this statement: ` +
           'if it belongs to the job, await it in the block, or use `lock.lend` and release later; ' +
           'if it needs no lock, start it in `withoutLocks` (in a shared queue, wrap each job in ' +

@@ -118,10 +118,10 @@ class _NameFormatter(string.Formatter):
         else:
             return super().format_field(value, format_spec)
         raise InvalidArgument(
-            f"lock {self._template}: {{{field}}} is a {kind.__name__}, whose text {problem}, so "
-            f"two calls might not exclude each other: write a field such as {{{better}}}, or "
-            f"{{{field}!s}} if that text is stable. A changed name is another lock, so stop the "
-            "old workers first"
+            f"lock {self._template}: {{{field}}} has the type {kind.__name__}, whose text "
+            f"{problem}, so two calls might not exclude each other: write a field such as "
+            f"{{{better}}}, or {{{field}!s}} if that text is stable. A changed name is another "
+            "lock, so stop the old workers first"
         )
 
 

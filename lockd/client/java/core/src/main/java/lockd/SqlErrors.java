@@ -96,7 +96,7 @@ final class SqlErrors {
   private static SQLException noLock(String cause, String remedy) {
     String text =
         "%s (NoLock). If the work needs a lock, %s with Lockd.lend. If it needs none, run it in"
-            + " Lockd.withoutLocks";
+            + " Lockd.withoutLocks. Under `lockd lock --login`, use the pool's strict(false)";
     // The caller's earlier work may have run anywhere.
     return Outcome.UNKNOWN.attachTo(
         new SQLNonTransientException(text.formatted(cause, remedy), CANNOT_FENCE));

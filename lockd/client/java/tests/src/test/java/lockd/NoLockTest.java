@@ -177,7 +177,8 @@ class NoLockTest {
     SQLException refusal =
         (SQLException) (error instanceof SQLException ? error : error.getCause());
     assertEquals("55000", refusal.getSQLState(), refusal.toString());
-    assertTrue(refusal.getMessage().matches(".*NoLock.*lend.*withoutLocks"), refusal.toString());
+    String remedies = ".*NoLock.*lend.*withoutLocks.*strict\\(false\\)";
+    assertTrue(refusal.getMessage().matches(remedies), refusal.toString());
     assertEquals(Outcome.UNKNOWN, Outcome.of(error));
     return refusal.getMessage();
   }
