@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::common::{printed, run};
 
 /// The file with the expected counts of the built-in client, which `docs/reference/performance.md`
-/// shows too.
+/// summarises.
 const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/end_to_end/trips.txt");
 
 #[test]
