@@ -26,9 +26,9 @@ func expectNoLock(t *testing.T, err error) {
 	t.Helper()
 	expect(t, err, lockd.ErrNoLock)
 	equal(t, lockd.OutcomeOf(err), lockd.Unknown)
-	remedies := regexp.MustCompile(`Lend|WithoutLocks|Strict|\w+ fenced work`)
-	equal(t, list(remedies.FindAllString(err.Error(), -1)),
-		"Lend,WithoutLocks,Strict,earlier fenced work")
+	// The statement did not run, so only earlier work may have committed.
+	advice := regexp.MustCompile(`Lend|WithoutLocks|Strict|earlier|unknown`)
+	equal(t, list(advice.FindAllString(err.Error(), -1)), "Lend,WithoutLocks,Strict,earlier")
 }
 
 func TestEachCallWithoutAContextIsRefusedBeforeItRuns(t *testing.T) {
