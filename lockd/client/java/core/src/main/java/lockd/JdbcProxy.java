@@ -209,7 +209,10 @@ final class JdbcProxy implements InvocationHandler {
       case "close" -> transactions.close();
       case "abort" -> transactions.abort(call);
       case "getSchema" -> transactions.lookUpIn(Dialect.POSTGRESQL, call);
-      case "prepareCall" -> transactions.lookUpIn(Dialect.MYSQL, call);
+      case "createStatement", "prepareStatement" ->
+          transactions.makeStatement(() -> transactions.watch(call));
+      case "prepareCall" ->
+          transactions.makeStatement(() -> transactions.lookUpIn(Dialect.MYSQL, call));
       default -> transactions.watch(call);
     };
   }

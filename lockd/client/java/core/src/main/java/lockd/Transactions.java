@@ -81,6 +81,16 @@ final class Transactions {
     return coverage.withOutcome(error, failed.locks());
   }
 
+  /** Makes a statement. A failure is work under the caller's locks, as that of its execution is. */
+  Object makeStatement(Action action) throws SQLException {
+    try {
+      return action.run();
+    } catch (SQLException e) {
+      coverage.bindings().forEach(binding -> binding.hold().noteWork(client.threadLocks()));
+      throw e;
+    }
+  }
+
   /** Runs a statement. {@code statement} is null for a write through a result set. */
   Object execute(Statement statement, SqlText sql, Action action) throws SQLException {
     return exclusively(() -> {
