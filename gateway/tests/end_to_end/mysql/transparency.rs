@@ -64,6 +64,7 @@ const SUITE_FLAGS: [&str; 13] = [
 const USES_XA: &str = "a gateway with guard rules refuses XA";
 const REMOVES_ACCOUNTS: &str = "it removes the fence's accounts, or the table of all accounts";
 const COUNTS_QUERIES: &str = "the gateway's own queries show in counters and profiles";
+const TRACKS_SESSIONS: &str = "the gateway offers no session tracking";
 
 /// The tests of MariaDB's suite whose result differs through the gateway, each with the reason.
 const SUITE_DIFFERENCES: &[(&str, &str)] = &[
@@ -79,6 +80,8 @@ const SUITE_DIFFERENCES: &[(&str, &str)] = &[
     ("change_user", COUNTS_QUERIES),
     ("grant_cache_no_prot", COUNTS_QUERIES),
     ("nested_profiling", COUNTS_QUERIES),
+    ("mysql-interactive", TRACKS_SESSIONS),
+    ("mysqltest_tracking_info", TRACKS_SESSIONS),
     (
         "password_expiration_unix_socket",
         "a server behind a proxy cannot see the client's system account",
