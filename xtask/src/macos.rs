@@ -11,8 +11,8 @@ const TARGET: &str = "aarch64-apple-darwin";
 /// The cross-linker and its wrapper for cargo, from PyPI.
 const ZIG: [&str; 2] = ["ziglang==0.15.2", "cargo-zigbuild"];
 
-/// A Rust version for which conda-forge has the standard library of [`TARGET`].
-const CONDA_RUST: &str = "1.94";
+/// The Rust version to take from conda-forge: the oldest that builds the workspace.
+const CONDA_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 
 /// The directory and the arguments of each cargo command. The gateway's PostgreSQL driver needs
 /// Apple's frameworks, which Zig does not have, so programs that contain the driver are not linked.
