@@ -58,6 +58,34 @@ def test_a_lock_without_a_block_is_held_until_it_is_released(
         client.lock("forgotten", wait=0.5).acquire()
 
 
+@pytest.mark.parametrize("options", [{"wait": 5}, {"wait": 0}, {"shared": True, "wait": 5}])
+def test_a_request_for_a_lock_that_nothing_can_release_names_the_cause(
+    client: lockd.Client, options: dict[str, Any]
+) -> None:
+    contextvars.Context().run(lambda: client.all_of(["first", "second"]).acquire())
+    with pytest.raises(lockd.Deadlock, match=r"lock second .* call `release\(\)`"):
+        client.lock("second", **options).acquire()
+
+
+def test_a_request_waits_for_a_lock_that_can_still_end(client: lockd.Client) -> None:
+    context = contextvars.Context()
+    lock = context.run(client.lock("by-result").acquire)
+    acquisition = client.lock("by-acquisition")
+    context.run(acquisition.acquire)
+    for name, releaser in [("by-result", lock), ("by-acquisition", acquisition)]:
+        with pytest.raises(lockd.NotAvailable):
+            client.lock(name, wait=0).acquire()
+        releaser.release()
+        client.lock(name, wait=0).acquire().release()
+    for name, first, second in [
+        ("limited", {"at_most": 0.2}, {}),
+        ("shared", {"shared": True}, {"shared": True}),
+        ("reentrant", {"owner": "job", "reentries": 2}, {"owner": "job", "reentries": 2}),
+    ]:
+        context.run(client.lock(name, **first).acquire)
+        context.run(client.lock(name, wait=30, **second).acquire)
+
+
 def test_readers_share_and_a_writer_does_not(client: lockd.Client, other: lockd.Client) -> None:
     with client.lock("report", shared=True), other.lock("report", shared=True, wait=0):
         with pytest.raises(lockd.NotAvailable):

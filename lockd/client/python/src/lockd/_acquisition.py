@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from lockd import _lockd
+from lockd import _forgotten, _lockd
 from lockd._context import Binding
 from lockd._decorator import decorate, fill_name
 from lockd._errors import Error, widen_outcome
@@ -176,6 +176,7 @@ class Acquisition(Fencing):
         release_kept_for_tests([*names, *shared])
         if not is_any and self._options.get("owner") is None:
             check_not_deferred(session, [*names, *shared])
+            _forgotten.check(session, [*names, *shared])
         options = {name: it for name, it in self._options.items() if name != "wait_for_release"}
         return begin(session, names, shared).acquire(**options)
 
@@ -192,7 +193,10 @@ class Acquisition(Fencing):
         hold.binding = self._bind(hold)
         self._kept[hold] = actor
         self._actors.add(actor)
-        return Lock(hold)
+        lock = Lock(hold)
+        if self._options.get("at_most") is None:
+            _forgotten.watch(hold, [self, lock])
+        return lock
 
     async def _keep_async(self) -> Lock:
         return self._keep(await self._acquire_async())

@@ -68,7 +68,7 @@ class TimedOut(NotAvailable, TimeoutError):
 
 
 class Deadlock(DefiniteError):
-    """The wait would never have ended: its owners wait for each other."""
+    """The wait would never have ended: owners wait for each other, or nothing can release."""
 
 
 class NoGateway(DefiniteError):
