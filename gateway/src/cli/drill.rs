@@ -462,6 +462,8 @@ impl<'a> Drill<'a> {
             "It sent no write with a ticket so far: if it was still starting, give a longer \
              --timeout, and otherwise work to do"
                 .to_owned()
+        } else if end.is_failure() {
+            "It failed before it sent a write with a ticket: read its error".to_owned()
         } else {
             format!(
                 "It sent no write with a ticket through the gateway while it held {lock:?}: check \

@@ -258,6 +258,10 @@ fn a_job_that_proves_nothing_does_not_pass() {
             "sent no write",
         ),
         (
+            format!("job -- {psql} $FENCED -c 'table typo'"),
+            "failed before it sent a write",
+        ),
+        (
             format!("other -- {psql} $FENCED {INSERT}"),
             "did not take \"other\"",
         ),

@@ -106,7 +106,10 @@ pub(crate) enum AuthenticationError {
     Violation(String),
     /// An md5 password is salted with the user name. The client would use the name with the locks,
     /// and the server the name without them.
-    #[error("cannot log in under a lock: the server asks for an md5 password (FN005)")]
+    #[error(
+        "cannot log in under a lock: the server asks for an md5 password; set the password again \
+         with password_encryption = scram-sha-256, or use a start-up ticket (FN005)"
+    )]
     Md5,
     /// The server's own error does not tell the client what to do, so this one replaces it.
     #[error(

@@ -166,7 +166,7 @@ async fn a_login_that_cannot_be_fenced_fails_with_its_cause() {
         (login(&[(LOCK, 5)], "app"), "FN001", "needs 6"),
         (login(&[(LOCK, 2000)], "app"), "FN001", "does not grant"),
         (login(&[(LOCK, 6), (LOCK, 7)], "app"), "FN001", "needs 7"),
-        (login(&[(LOCK, 6)], "md5_user:pencil"), "FN005", "md5"),
+        (login(&[(LOCK, 6)], "md5_user:pencil"), "FN005", "scram"),
         (login(&[(LOCK, 6)], "postgres"), "FN005", "allow_superusers"),
         (login(&[(LOCK, 6)], "fence_gateway"), "28000", "own role"),
         (login(&[(LOCK, 2000)], "scram_user:x"), "28P01", "password"),
