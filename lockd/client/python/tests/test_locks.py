@@ -60,14 +60,17 @@ def test_a_lock_without_a_block_is_held_until_it_is_released(
 
 @pytest.mark.parametrize("options", [{"wait": 5}, {"wait": 0}, {"shared": True, "wait": 5}])
 def test_a_request_for_a_lock_that_nothing_can_release_names_the_cause(
-    client: lockd.Client, options: dict[str, Any]
+    client: lockd.Client, options: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     contextvars.Context().run(lambda: client.all_of(["first", "second"]).acquire())
+    assert "lock first stays held" in caplog.text
     with pytest.raises(lockd.Deadlock, match=r"lock second .* call `release\(\)`"):
         client.lock("second", **options).acquire()
 
 
-def test_a_request_waits_for_a_lock_that_can_still_end(client: lockd.Client) -> None:
+def test_a_request_waits_for_a_lock_that_can_still_end(
+    client: lockd.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     context = contextvars.Context()
     lock = context.run(client.lock("by-result").acquire)
     acquisition = client.lock("by-acquisition")
@@ -77,6 +80,7 @@ def test_a_request_waits_for_a_lock_that_can_still_end(client: lockd.Client) -> 
             client.lock(name, wait=0).acquire()
         releaser.release()
         client.lock(name, wait=0).acquire().release()
+    assert "stays held" not in caplog.text
     for name, first, second in [
         ("limited", {"at_most": 0.2}, {}),
         ("shared", {"shared": True}, {"shared": True}),

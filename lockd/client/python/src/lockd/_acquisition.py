@@ -31,6 +31,13 @@ class Wanted(NamedTuple):
     lends: bool = False
 
 
+class _Kept(NamedTuple):
+    """The result of an `acquire()` or `await`, and the thread or task that asked."""
+
+    result: Lock
+    actor: object
+
+
 class Acquisition(Fencing):
     """Locks that are not held yet. Make one for each `with` block."""
 
@@ -47,8 +54,7 @@ class Acquisition(Fencing):
         # This mutex is held from before the wait for the lockd lock until the end of the `with`
         # block.
         self._block = threading.Lock()
-        # The results of `acquire()` and `await`, each with the thread or task that asked.
-        self._kept: dict[Hold, object] = {}
+        self._kept: dict[Hold, _Kept] = {}
         self._actors: WeakSet[object] = WeakSet()
 
     def acquire(self) -> Lock:
@@ -64,17 +70,18 @@ class Acquisition(Fencing):
 
     def release(self, *, wait: bool = True) -> None:
         """Release the lock that `acquire()` took. Raises `LockLost` as `Lock.release` does."""
-        Lock(self._take_kept()).release(wait=wait)
+        self._take_kept().release(wait=wait)
 
     async def arelease(self, *, wait: bool = True) -> None:
-        await Lock(self._take_kept()).arelease(wait=wait)
+        await self._take_kept().arelease(wait=wait)
 
     def _own_hold(self) -> Hold:
         """Return the lock that this thread or task has acquired."""
         actor = current_actor()
         # Never use the lock of another thread or task: a late holder would write under its
         # successor's ticket.
-        for hold, its_actor in [(self._hold, self._entered_by), *self._kept.copy().items()][::-1]:
+        kept = [(hold, it.actor) for hold, it in self._kept.copy().items()]
+        for hold, its_actor in [(self._hold, self._entered_by), *kept][::-1]:
             if hold is not None and its_actor is actor and not hold.is_released:
                 return hold
         raise RuntimeError(
@@ -191,29 +198,29 @@ class Acquisition(Fencing):
             if earlier.is_released:
                 self._kept.pop(earlier, None)
         hold.binding = self._bind(hold)
-        self._kept[hold] = actor
-        self._actors.add(actor)
         lock = Lock(hold)
+        self._kept[hold] = _Kept(lock, actor)
+        self._actors.add(actor)
         if self._options.get("at_most") is None:
-            _forgotten.watch(hold, [self, lock])
+            _forgotten.watch(lock, hold)
         return lock
 
     async def _keep_async(self) -> Lock:
         return self._keep(await self._acquire_async())
 
-    def _take_kept(self) -> Hold:
-        """Choose the caller's own hold, so that a late holder cannot release its successor's."""
+    def _take_kept(self) -> Lock:
+        """Choose the caller's own lock, so that a late holder cannot release its successor's."""
         actor = current_actor()
-        kept = [(hold, its) for hold, its in self._kept.copy().items() if not hold.is_released]
+        kept = {hold: it for hold, it in self._kept.copy().items() if not hold.is_released}
         if actor in self._actors:
-            holds = [hold for hold, its_actor in reversed(kept) if its_actor is actor]
+            holds = [hold for hold in reversed(kept) if kept[hold].actor is actor]
         else:
             # As with `threading.Lock`, one thread may release for another.
-            holds = [hold for hold, _ in kept]
+            holds = list(kept)
         if not holds:
             raise RuntimeError(f"lock {self._names} is not held: call `acquire()` first")
         self._kept.pop(holds[0], None)
-        return holds[0]
+        return kept[holds[0]].result
 
     @contextmanager
     def _entering(self) -> Iterator[None]:

@@ -1,29 +1,44 @@
-"""Refuses a wait for a lock that the program has acquired, and has no object left to release."""
+"""Reports a lock from `acquire()` that the program has no object left to release."""
 
+import logging
+import weakref
 from collections.abc import Iterable
-from weakref import WeakSet, WeakValueDictionary
 
 from lockd._errors import Deadlock
+from lockd._threads import ending
 lazy from lockd._hold import Hold
+lazy from lockd._lock import Lock
 lazy from lockd._lockd import Session
 
-# The last result of `acquire()` for each session and name, if it excludes all other holders.
-_ACQUIRED: WeakValueDictionary[tuple[int, str], Hold] = WeakValueDictionary()
+_REMEDY = "Garbage collection releases no lock: call `release()`, or use a `with` block"
+
+# The forgotten locks that exclude all other holders, by their session's id and their name.
+_FORGOTTEN: dict[tuple[int, str], Hold] = {}
 
 
-def watch(hold: Hold, releasers: Iterable[object]) -> None:
-    """Note the only objects that can release a lock."""
-    if len(hold.writing_tickets) == len(hold.tokens):
-        hold.releasers = WeakSet(releasers)
-        _ACQUIRED.update({(id(hold.session), name): hold for name in hold.tokens})
+def watch(result: Lock, hold: Hold) -> None:
+    """Report the lock if it is still held when `result` is collected."""
+    weakref.finalize(result, _report, weakref.ref(hold), hold.turn).atexit = False
 
 
 def check(session: Session, names: Iterable[str]) -> None:
+    """Refuse a request that would wait for a forgotten lock."""
     for name in names:
-        hold = _ACQUIRED.get((id(session), name))
-        if hold is None or hold.releasers is None or hold.releasers or hold.lost.is_set():
-            continue
-        raise Deadlock(
-            f"lock {name} is still held by an earlier `acquire()`, whose result the program has "
-            "dropped. Garbage collection releases no lock: call `release()`, or use `with`"
-        )
+        hold = _FORGOTTEN.get((id(session), name))
+        if hold is not None and not hold.lost.is_set():
+            raise Deadlock(f"lock {name} is still held by an earlier `acquire()`. {_REMEDY}")
+
+
+def _report(reference: weakref.ref[Hold], turn: int) -> None:
+    hold = reference()
+    if hold is None or hold.is_released or hold.turn != turn:
+        return
+    if hold.is_inherited or ending.is_set() or hold.lost.is_set():
+        return
+    if len(hold.writing_tickets) == len(hold.tokens):
+        _FORGOTTEN.update({(id(hold.session), name): hold for name in hold.tokens})
+    logging.getLogger("lockd").warning(
+        "lock %s stays held, although the program has dropped the result of `acquire()`. %s",
+        hold.name,
+        _REMEDY,
+    )

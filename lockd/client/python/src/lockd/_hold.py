@@ -8,7 +8,6 @@ import os
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Protocol
-lazy from weakref import WeakSet
 
 from lockd import _lockd, _overdue
 from lockd._errors import Deadlock, Error, LockLost, Outcome, Reason, lock_lost
@@ -74,8 +73,6 @@ class Hold:
         self.request: object = None
         # The binding that `acquire()` has made, which lasts until the release.
         self.binding: Binding | None = None
-        # The objects that can end an `acquire()`, if nothing else would; see `_forgotten`.
-        self.releasers: WeakSet[object] | None = None
         # The bindings of all blocks that are running under this lock, including lent ones.
         self.running: set[Binding] = set()
         self._generation = _lockd.generation()
@@ -223,7 +220,6 @@ class Hold:
         self.is_released = True
         self.stop_bindings()
         _UNRELEASED.discard(self)
-        self.releasers = None
         if self.is_inherited:
             return False
         if self._shared_end is not None:
