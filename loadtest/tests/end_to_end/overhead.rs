@@ -54,7 +54,8 @@ fn guarded_table_is_written_and_its_handovers_are_measured() {
 #[test]
 fn gateway_flag_selects_the_measured_program() {
     let mut arguments = SHORT.to_vec();
-    arguments.push("--gateway=/bin/false");
+    // This program reports a successful installation, and then ends instead of serving.
+    arguments.push("--gateway=/bin/true");
     let output = run(&arguments);
     assert_eq!(output.status.code(), Some(3), "{}", printed(&output));
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
