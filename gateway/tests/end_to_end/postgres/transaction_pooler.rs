@@ -3,7 +3,8 @@
 use gateway::config::UpstreamTls;
 
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::{Bed, refused};
+use crate::common::raw::unit;
+use crate::common::{Bed, refused, ticket};
 use crate::postgres::schema::{code, run};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
@@ -45,4 +46,34 @@ async fn prepared_statements_pass_a_tracking_pooler() {
         assert_eq!(refused(old.execute(&by_old, &[&"x"]).await).0, "FN001");
     }
     assert_eq!(bed.value("orders").await, "new");
+}
+
+#[tokio::test]
+#[ignore = "wants PgBouncer 1.24 or newer in PATH, which follows prepared statements"]
+async fn a_pipeline_continues_after_it_has_dropped_the_poolers_statements() {
+    let bed = Bed::new().await;
+    let pooler = PrivatePooler::start(bed.server.port(), 1);
+    let gateway = bed.transaction_gateway(Some(&pooler)).await;
+    let holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+    let present = format!("set local fence.ticket = '{}'", ticket("orders/1", 5));
+    let mut sessions = [holder, bed.raw(gateway.address).await];
+    let transaction = ["begin", &present, WRITE, "commit"];
+    let pipelines: [(usize, &[&str]); 4] = [
+        (0, &["discard all", WRITE]),
+        (0, &["begin", "deallocate all", "commit", WRITE]),
+        (1, &["begin", &present, "deallocate all", WRITE, "commit"]),
+        (1, &[&["discard all"][..], &transaction].concat()),
+    ];
+    let mut faults = Vec::new();
+    for (session, pipeline) in pipelines {
+        let raw = &mut sessions[session];
+        // The pooler now has the gateway's statements on its one connection to the server.
+        raw.outcome(&unit(&transaction), 1).await;
+        let said = raw.outcome(&unit(pipeline), 1).await;
+        if said.len() != pipeline.len() || !said.iter().all(|it| it.starts_with("done")) {
+            faults.push(format!("{pipeline:?}: {said:?}"));
+            raw.say(&["rollback"]).await;
+        }
+    }
+    assert!(faults.is_empty(), "{faults:#?}");
 }

@@ -98,6 +98,8 @@ pub(super) enum Mark {
     BeforeQuery,
     /// A statement that may begin a `COPY FROM STDIN`.
     Copy,
+    /// A statement that drops prepared statements.
+    Deallocation,
     /// A statement that may take long, or end a transaction.
     Slow,
     /// A step at which a savepoint precedes a pin.
@@ -414,6 +416,9 @@ impl Expected {
         if let Step::Run(kind) = entry.step {
             if matches!(kind, Kind::CopyIn | Kind::Unknown) {
                 set(Mark::Copy);
+            }
+            if matches!(kind, Kind::Deallocate | Kind::DiscardAll) {
+                set(Mark::Deallocation);
             }
             if !matches!(
                 kind,

@@ -172,6 +172,11 @@ impl Relay {
         if self.needs_exact_state() {
             self.await_mark(Mark::UnitEnd)?;
         }
+        if self.options.shares_backend {
+            // PgBouncer omits the Parse of a statement that it has prepared before, such as one of
+            // the gateway. It learns only from the server's answer that the statement is gone.
+            self.await_mark(Mark::Deallocation)?;
+        }
         let (message, objection) = self.inspect(header)?;
         if objection == Some(Objection::LongName) {
             return self.violation("the name of a prepared statement is too long".into());
