@@ -204,13 +204,32 @@ async fn table_locks_do_not_block_admission_after_restart() {
         server.run().unwrap();
         let gateway = bed.gateway().await;
         let mut stray = bed.app(&gateway).await;
+        // Numbers repeat, so a holder of the server's previous run may have had this one.
+        let id = number(&mut stray, "select connection_id()").await;
+        let left =
+            format!("replace into fence.held (connection, lck, token) values ({id}, 'a', 1)");
+        run_all(&mut bed.admin().await, &[&left]).await;
         run_all(&mut stray, lock).await;
-        let mut new = bed
-            .try_holder(gateway.address, &[("stock/1", 3)])
+        let mut new = in_time(bed.try_holder(gateway.address, &[("stock/1", 3)]))
             .await
             .unwrap_or_else(|error| panic!("{lock:?}: {error}"));
         run_all(&mut new, &["update stock set v = 'x'"]).await;
     }
+}
+
+#[tokio::test]
+async fn a_current_holder_keeps_its_table_locks_beside_another_admission() {
+    let bed = MysqlBed::alone().await;
+    let gateway = bed.gateway().await;
+    let mut current = bed.holder(gateway.address, &[("orders/1", 3)]).await;
+    run_all(&mut current, &["lock tables orders write"]).await;
+    let work = async {
+        // In MySQL, the admission waits meanwhile, and looks for connections to end.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let write = "update orders set v = 'x'";
+        run_all(&mut current, &[write, "unlock tables"]).await;
+    };
+    tokio::join!(work, bed.holder(gateway.address, &[("stock/1", 3)]));
 }
 
 /// Waits until the replica has a table, and fails on a replication error.

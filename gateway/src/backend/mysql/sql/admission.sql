@@ -285,7 +285,10 @@ begin
   each_locker: loop
     fetch lockers into v;
     if no_more then leave each_locker; end if;
-    select count(*) into found from fence.held h where h.connection = v;
+    -- Until an era has begun, the rows name the connections of another run or server.
+    select count(*) into found from fence.held h where h.connection = v
+       and (select e.boot from fence.era e order by e.one desc limit 1)
+         = (select b.nonce from fence.boot b order by b.one desc limit 1);
     set i = 1, spared = found > 0;
     while i <= n and spared do
       select count(*) into found from fence.held h where h.connection = v
