@@ -196,7 +196,8 @@ impl Relay {
         }
         // The client's work must not run if a `BEGIN` or a setting of the gateway fails.
         let has_effect = |kind| !matches!(kind, Kind::Setting | Kind::ReadOnly);
-        if self.expected.has_unit_aside() && message.runs(has_effect) {
+        let needs_opening = message.runs(has_effect) || !message.tickets().is_empty();
+        if self.expected.has_unit_aside() && needs_opening {
             return Err(Wait::Server);
         }
         let denial = match objection {
@@ -247,11 +248,13 @@ impl Relay {
     /// pin is held. An error in an earlier unit may have skipped a `BEGIN` or a `COMMIT`, so the
     /// forecast cannot tell whether the request runs in such a transaction.
     fn depends_on_tickets(&self, message: &Message) -> bool {
-        let has_tickets = self.expected.forecast().has_tickets;
+        let state = self.expected.forecast();
         !message.tickets().is_empty()
             || message.runs(|kind| match kind {
                 // A pin follows these, and would take the snapshot of an unrelated transaction.
-                Kind::Unset | Kind::ResetAll => has_tickets,
+                Kind::Unset | Kind::ResetAll => state.has_tickets,
+                // A check precedes the lock, and would give it a block that the client lacks.
+                Kind::Lock => state.has_early_snapshot,
                 Kind::TwoPhase => self.is_holder,
                 _ => false,
             })

@@ -79,6 +79,11 @@ impl Relay {
         {
             self.pin_before(Step::Run(first.kind), &Fate::BeforeQuery);
         }
+        if self.is_lock_without_block(query) {
+            for text in self.statements_before(Step::Run(Kind::Lock)) {
+                self.run(&text, &[], Step::Nothing, &Fate::BeforeQuery);
+            }
+        }
         self.forget_unnamed();
         let mut edits = Edits::default();
         let rest = match self.edit_query(query, &mut edits) {
@@ -91,6 +96,13 @@ impl Relay {
         };
         self.expect(Sent::Query, rest);
         self.forward_edited(header, edits.in_text);
+    }
+
+    /// Whether a Query is one `LOCK TABLE` outside a block. The server may refuse that, but would
+    /// accept it in a text of several statements.
+    fn is_lock_without_block(&self, query: &Query) -> bool {
+        matches!(&query.statements[..], [only] if only.kind == Kind::Lock)
+            && self.expected.forecast().status == Status::Outside
     }
 
     /// Forwards the Bind of a statement that may present tickets. The server gets the statement's
@@ -158,7 +170,7 @@ impl Relay {
                 }
                 meaning = self.present(tickets, passes, edits);
             }
-            self.pin_around(statement, &meaning, edits);
+            self.pin_around(query, statement, &meaning, edits);
         }
         match query.statements.last() {
             Some(last) if query.has_unread_rest && self.may_need_pin(self.expected.forecast()) => {
@@ -170,7 +182,13 @@ impl Relay {
     }
 
     /// Records one statement of a Query, and puts a pin before or behind it if it needs one.
-    fn pin_around(&mut self, statement: &Statement, meaning: &Prepared, edits: &mut Edits) {
+    fn pin_around(
+        &mut self,
+        query: &Query,
+        statement: &Statement,
+        meaning: &Prepared,
+        edits: &mut Edits,
+    ) {
         let (step, before) = (meaning.step(), self.expected.forecast());
         // A Query of several statements is a block, in which a procedure cannot commit.
         let may_commit = matches!(step, Step::Run(Kind::Routine | Kind::Unknown));
@@ -178,8 +196,10 @@ impl Relay {
             self.insert_pin(edits, statement.span.start, |pin| format!("{pin}; "));
         }
         let step = self.qualify(step, self.expected.forecast());
-        for text in self.statements_before(step) {
-            self.insert_statement(edits, statement.span.start, &text);
+        if !self.is_lock_without_block(query) {
+            for text in self.statements_before(step) {
+                self.insert_statement(edits, statement.span.start, &text);
+            }
         }
         let position =
             self.expected

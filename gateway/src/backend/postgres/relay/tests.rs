@@ -1,6 +1,6 @@
 //! Tests of the relay's limits, and of the steps that the random conversations do not assert.
 
-use super::conversations::statements::{COMMITS, FAILS_TO_RUN, ISOLATION, UNSET};
+use super::conversations::statements::{COMMITS, FAILS_TO_RUN, ISOLATION, LOCK, UNSET};
 use super::conversations::{World, passes};
 use super::*;
 use crate::backend::postgres::wire::messages::{bind, execute, frontend, message, parse, query};
@@ -381,6 +381,51 @@ fn a_pipelined_reset_is_pinned_only_if_its_transaction_still_has_tickets() {
             }
         }
     }
+}
+
+#[test]
+fn a_table_lock_gets_no_block_from_a_pipelined_ticket_that_was_skipped() {
+    let mut world = world();
+    let failing = query("rollback to s; select set_config('fence.ticket', 'a', true)");
+    offer(&mut world.relay, &[failing, query(LOCK)]);
+    world.relay.answer(Answer::Recalled(passes("a").ok()));
+    world.relay.advance();
+    assert_eq!(errors(&mut world, &[]), "25P01 25P01");
+}
+
+#[test]
+fn a_table_lock_gets_no_block_from_the_check_of_its_snapshot() {
+    let unit = [parse(b"", PRESENT), run(b"", &["a"]), query(LOCK)];
+    let mut world = world();
+    assert_eq!(errors(&mut world, &unit), "25P01");
+    assert!(
+        world
+            .forwarded
+            .escape_ascii()
+            .to_string()
+            .contains("comes too late")
+    );
+}
+
+#[test]
+fn a_withdrawal_waits_for_the_answer_to_an_opening_that_was_sent_alone() {
+    let mut world = world();
+    assert_eq!(errors(&mut world, &[query(LOOSE), query("commit")]), "");
+    let relay = &mut world.relay;
+    let present = |ticket| {
+        query(&format!(
+            "select set_config('fence.ticket', '{ticket}', true)"
+        ))
+    };
+    offer(relay, &[query("begin"), present("b")]);
+    relay.answer(Answer::Recalled(None));
+    relay.advance();
+    relay.answer(Answer::Admitted(vec![passes("b").unwrap()], None));
+    relay.advance();
+    relay.end_pause();
+    offer(relay, &[present("")]);
+    assert_eq!(*relay.phase(), Phase::Waiting);
+    assert_eq!(errors(&mut world, &[]), "");
 }
 
 #[test]
