@@ -90,6 +90,19 @@ def test_a_request_waits_for_a_lock_that_can_still_end(
         context.run(client.lock(name, wait=30, **second).acquire)
 
 
+def test_a_lock_that_a_finalizer_has_released_can_be_taken_again(client: lockd.Client) -> None:
+    class Owner:
+        def __init__(self) -> None:
+            self.lock, self.cycle = client.lock("owned").acquire(), self
+
+        def __del__(self) -> None:
+            self.lock.release(wait=False)
+
+    contextvars.Context().run(Owner)
+    gc.collect()
+    client.lock("owned", wait=30).acquire().release()
+
+
 def test_readers_share_and_a_writer_does_not(client: lockd.Client, other: lockd.Client) -> None:
     with client.lock("report", shared=True), other.lock("report", shared=True, wait=0):
         with pytest.raises(lockd.NotAvailable):

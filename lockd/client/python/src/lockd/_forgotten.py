@@ -13,7 +13,8 @@ lazy from lockd._lockd import Session
 _REMEDY = "Garbage collection releases no lock: call `release()`, or use a `with` block"
 
 # The forgotten locks that exclude all other holders, by their session's id and their name.
-_FORGOTTEN: dict[tuple[int, str], Hold] = {}
+# Each has the turn in which it was forgotten, because a finalizer may still release it.
+_FORGOTTEN: dict[tuple[int, str], tuple[Hold, int]] = {}
 
 
 def watch(result: Lock, hold: Hold) -> None:
@@ -24,19 +25,24 @@ def watch(result: Lock, hold: Hold) -> None:
 def check(session: Session, names: Iterable[str]) -> None:
     """Refuse a request that would wait for a forgotten lock."""
     for name in names:
-        hold = _FORGOTTEN.get((id(session), name))
-        if hold is not None and not hold.lost.is_set():
+        forgotten = _FORGOTTEN.get((id(session), name))
+        if forgotten is None:
+            continue
+        if _is_held(*forgotten):
             raise Deadlock(f"lock {name} is still held by an earlier `acquire()`. {_REMEDY}")
+        _FORGOTTEN.pop((id(session), name), None)
+
+
+def _is_held(hold: Hold, turn: int) -> bool:
+    return hold.turn == turn and not (hold.is_released or hold.is_inherited or hold.lost.is_set())
 
 
 def _report(reference: weakref.ref[Hold], turn: int) -> None:
     hold = reference()
-    if hold is None or hold.is_released or hold.turn != turn:
-        return
-    if hold.is_inherited or ending.is_set() or hold.lost.is_set():
+    if hold is None or ending.is_set() or not _is_held(hold, turn):
         return
     if len(hold.writing_tickets) == len(hold.tokens):
-        _FORGOTTEN.update({(id(hold.session), name): hold for name in hold.tokens})
+        _FORGOTTEN.update({(id(hold.session), name): (hold, turn) for name in hold.tokens})
     logging.getLogger("lockd").warning(
         "lock %s stays held, although the program has dropped the result of `acquire()`. %s",
         hold.name,
