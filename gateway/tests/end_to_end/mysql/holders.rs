@@ -204,7 +204,8 @@ async fn table_locks_do_not_block_admission_after_restart() {
         server.run().unwrap();
         let gateway = bed.gateway().await;
         let mut stray = bed.app(&gateway).await;
-        // Numbers repeat, so a holder of the server's previous run may have had this one.
+        // Connection ids repeat after a restart. Add the registration that an earlier holder with
+        // the same id would have left behind.
         let id = number(&mut stray, "select connection_id()").await;
         let left =
             format!("replace into fence.held (connection, lck, token) values ({id}, 'a', 1)");

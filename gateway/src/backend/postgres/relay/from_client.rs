@@ -253,7 +253,8 @@ impl Relay {
             || message.runs(|kind| match kind {
                 // A pin follows these, and would take the snapshot of an unrelated transaction.
                 Kind::Unset | Kind::ResetAll => state.has_tickets,
-                // A check precedes the lock, and would give it a block that the client lacks.
+                // The gateway may put its snapshot check into the Query of a `LOCK TABLE`. Two
+                // statements form a transaction block, so the lock would succeed outside one.
                 Kind::Lock => state.has_early_snapshot,
                 Kind::TwoPhase => self.is_holder,
                 _ => false,

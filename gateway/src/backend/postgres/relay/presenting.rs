@@ -98,8 +98,8 @@ impl Relay {
         self.forward_edited(header, edits.in_text);
     }
 
-    /// Whether a Query is one `LOCK TABLE` outside a block. The server may refuse that, but would
-    /// accept it in a text of several statements.
+    /// Whether a Query is a single `LOCK TABLE` outside a transaction block. The gateway adds no
+    /// statement to such a Query, or the server would accept a lock that it should refuse.
     fn is_lock_without_block(&self, query: &Query) -> bool {
         matches!(&query.statements[..], [only] if only.kind == Kind::Lock)
             && self.expected.forecast().status == Status::Outside

@@ -61,7 +61,8 @@ class Acquisition(Fencing):
         """Acquire until `release()` is called on this object or on the result.
 
         Until then, the lock fences the caller's work on wrapped pools, as in a `with` block. It
-        stays held even if the program keeps no reference to it.
+        stays held even if the program drops both objects. The client then logs a warning, and its
+        next request for that lock raises `Deadlock`.
         """
         return self._keep(self._acquire())
 

@@ -1,4 +1,4 @@
-"""Reports a lock from `acquire()` that the program has no object left to release."""
+"""Detects a forgotten lock: the program has called `acquire()`, and can no longer release it."""
 
 import logging
 import weakref
@@ -12,8 +12,8 @@ lazy from lockd._lockd import Session
 
 _REMEDY = "Garbage collection releases no lock: call `release()`, or use a `with` block"
 
-# The forgotten locks that exclude all other holders, by their session's id and their name.
-# Each has the turn in which it was forgotten, because a finalizer may still release it.
+# The forgotten exclusive locks, by session and name. An object's `__del__` may still release such a
+# lock, and the program may take it again. The stored `Hold.turn` tells those acquisitions apart.
 _FORGOTTEN: dict[tuple[int, str], tuple[Hold, int]] = {}
 
 

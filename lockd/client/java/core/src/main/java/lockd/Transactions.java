@@ -81,7 +81,7 @@ final class Transactions {
     return coverage.withOutcome(error, failed.locks());
   }
 
-  /** Makes a statement. A failure is work under the caller's locks, as that of its execution is. */
+  /** Creates a statement. A failure counts as work under the caller's locks, for their outcome. */
   Object makeStatement(Action action) throws SQLException {
     try {
       return action.run();
