@@ -58,7 +58,11 @@ async fn a_pipeline_continues_after_it_has_dropped_the_poolers_statements() {
     let present = format!("set local fence.ticket = '{}'", ticket("orders/1", 5));
     let mut sessions = [holder, bed.raw(gateway.address).await];
     let transaction = ["begin", &present, WRITE, "commit"];
-    let pipelines: [(usize, &[&str]); 4] = [
+    // The gateway puts its own `BEGIN` and `COMMIT` around a routine.
+    let routine = "do $$ begin end $$";
+    let pipelines: [(usize, &[&str]); 6] = [
+        (0, &[routine]),
+        (0, &[routine, "deallocate all"]),
         (0, &["discard all", WRITE]),
         (0, &["begin", "deallocate all", "commit", WRITE]),
         (1, &["begin", &present, "deallocate all", WRITE, "commit"]),

@@ -172,11 +172,7 @@ impl Relay {
         if self.needs_exact_state() {
             self.await_mark(Mark::UnitEnd)?;
         }
-        if self.options.shares_backend {
-            // PgBouncer omits the Parse of a statement that it has prepared before, such as one of
-            // the gateway. It learns only from the server's answer that the statement is gone.
-            self.await_mark(Mark::Deallocation)?;
-        }
+        self.await_deallocation()?;
         let (message, objection) = self.inspect(header)?;
         if objection == Some(Objection::LongName) {
             return self.violation("the name of a prepared statement is too long".into());
@@ -357,10 +353,20 @@ impl Relay {
             self.up.discard(header.total as u64);
             return Ok(());
         }
-        self.end_own_block();
+        self.end_own_block()?;
         self.up.pass(header.total as u64);
         self.expect(Sent::Sync, Step::Nothing);
         Ok(())
+    }
+
+    /// Waits until a pooler knows which prepared statements are gone. PgBouncer omits the Parse of
+    /// a statement that it has prepared before, such as one of the gateway, and learns of a
+    /// deallocation only from the server's answer.
+    pub(super) fn await_deallocation(&mut self) -> Result<(), Wait> {
+        match self.options.shares_backend {
+            true => self.await_mark(Mark::Deallocation),
+            false => Ok(()),
+        }
     }
 
     /// Waits until it is known whether the server has begun a `COPY FROM STDIN`. The server ignores

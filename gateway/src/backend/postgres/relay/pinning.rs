@@ -229,13 +229,15 @@ impl Relay {
     }
 
     /// Ends the block of [`Relay::make_routine_atomic`], in front of the client's Sync.
-    pub(super) fn end_own_block(&mut self) {
+    pub(super) fn end_own_block(&mut self) -> Result<(), Wait> {
         if self.expected.unit() == Unit::InOwnBlock {
+            self.await_deallocation()?;
             // After an error, this Sync ends the skipping, and the `COMMIT` rolls back.
             self.send_sync(Fate::Dropped);
             self.close_failed_portal();
             self.run("COMMIT", &[], Step::Run(Kind::End), &Fate::Dropped);
         }
+        Ok(())
     }
 
     fn is_pin_due(&self, state: Transaction) -> bool {
