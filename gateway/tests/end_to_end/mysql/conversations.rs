@@ -48,6 +48,9 @@ const REGRESSIONS: [u64; 2] = [1921, 3568];
 /// [`Plan::pings_after_error`], which is rare.
 const PINGS_AFTER_ERRORS: usize = 2;
 
+/// A plan in which an error without tickets precedes a repeated ticket and a ping.
+const PING_AFTER_UNFENCED_ERROR: u64 = 3007;
+
 const FRESH_ROWS: &str = "truncate items; insert into items (k, v) values (1, 'a'), (2, 'b')";
 
 /// The answers to all steps of a conversation, and the rows that it has committed.
@@ -104,8 +107,9 @@ async fn random_plans_match_a_direct_connection() {
     let mut differences = Vec::new();
     let unsigned = |lock, token| format!("{lock}{token}");
     let pings = (0..100_000).filter(|seed| draw_plan(*seed, &unsigned).0.pings_after_error());
-    let pings: Vec<_> = pings.take(PINGS_AFTER_ERRORS).collect();
+    let mut pings: Vec<_> = pings.take(PINGS_AFTER_ERRORS).collect();
     assert_eq!(pings.len(), PINGS_AFTER_ERRORS);
+    pings.push(PING_AFTER_UNFENCED_ERROR);
     let seeds: BTreeSet<_> = seeds(60).chain(pings).collect();
     for seed in seeds {
         let ticket = |lock, token| bed.tickets(&[(&format!("{seed}/{lock}"), token)]);
@@ -202,7 +206,7 @@ async fn follow(mut client: Client, admin: &mut Conn, plan: &Plan) -> PlanOutcom
 }
 
 /// Describes how a plan's results differ through the gateway, if they do. Expects the two
-/// exceptions of [`difference`], and on MySQL an older count of warnings in a ping's answer.
+/// exceptions of [`difference`], and on MySQL allows an older count of warnings for a ping.
 fn difference_in_plan(plan: &Plan, direct: PlanOutcome, relayed: PlanOutcome) -> Option<String> {
     let mut story = String::new();
     let answers = direct.0.into_iter().zip(relayed.0);
@@ -210,10 +214,11 @@ fn difference_in_plan(plan: &Plan, direct: PlanOutcome, relayed: PlanOutcome) ->
     for (index, (mut expected, mut found)) in answers.enumerate() {
         let step = &plan.steps[index];
         story += &format!("  {step}\n");
-        // MySQL answers a ping with the last statement's count of warnings. The gateway answers a
-        // repeated ticket itself, so the count is that of the statement before the ticket.
+        // MySQL answers a ping with the last statement's count of warnings. If the gateway answers
+        // a repeated ticket itself, the count is that of the statement before the ticket. It does
+        // not do so while an error has left it without the server's status.
         if step.command == Command::Ping {
-            if is_mysql() && plan.repeats_tickets(index - 1) {
+            if is_mysql() && plan.repeats_tickets(index - 1) && found.warnings() == warnings {
                 expected.set_warnings(warnings);
             }
         } else if !plan.repeats_tickets(index) {
