@@ -8,7 +8,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
 use crate::common::mysql::{
-    MysqlBed, connect, number, require_mariadb, run, run_all, start_server,
+    MysqlBed, connect, is_mysql, number, require_mariadb, run, run_all, start_server,
 };
 use crate::common::{in_time, until};
 
@@ -224,13 +224,15 @@ async fn a_current_holder_keeps_its_table_locks_beside_another_admission() {
     let gateway = bed.gateway().await;
     let mut current = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     run_all(&mut current, &["lock tables orders write"]).await;
-    let work = async {
-        // In MySQL, the admission waits meanwhile, and looks for connections to end.
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        let write = "update orders set v = 'x'";
-        run_all(&mut current, &[write, "unlock tables"]).await;
-    };
-    tokio::join!(work, bed.holder(gateway.address, &[("stock/1", 3)]));
+    let mut other = std::pin::pin!(bed.holder(gateway.address, &[("stock/1", 3)]));
+    // In MySQL, the admission waits for the table locks, and looks for connections to end.
+    let admitted = tokio::time::timeout(Duration::from_secs(3), &mut other).await;
+    assert!(admitted.is_err() || !is_mysql(), "it has not waited");
+    let write = "update orders set v = 'x'";
+    run_all(&mut current, &[write, "unlock tables"]).await;
+    if admitted.is_err() {
+        in_time(other).await;
+    }
 }
 
 /// Waits until the replica has a table, and fails on a replication error.
