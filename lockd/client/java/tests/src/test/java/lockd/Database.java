@@ -48,7 +48,7 @@ enum Database {
           "-U",
           "postgres",
           "--no-sync");
-      Programs.start(
+      Programs.startDatabase(
               AS_USER,
               programs.resolve("postgres"),
               "-D",
@@ -103,7 +103,7 @@ enum Database {
           "--auth-root-authentication-method=normal",
           "--skip-test-db");
       String server = run("sh", "-c", "command -v mariadbd || echo /usr/sbin/mariadbd").strip();
-      Programs.start(
+      Programs.startDatabase(
               AS_USER,
               server,
               files,

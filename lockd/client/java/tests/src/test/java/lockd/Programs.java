@@ -26,6 +26,7 @@ final class Programs {
   static final Duration PATIENCE = Duration.ofSeconds(120);
 
   private static final Deque<Running> RUNNING = new ConcurrentLinkedDeque<>();
+  private static final Deque<Running> DATABASES = new ConcurrentLinkedDeque<>();
   private static final Deque<Path> DIRECTORIES = new ConcurrentLinkedDeque<>();
 
   static {
@@ -106,6 +107,13 @@ final class Programs {
     return start(Path.of("/"), Map.of(), words);
   }
 
+  /** Starts a database, which gets time to shut down. A killed one leaves its shared memory. */
+  static Running startDatabase(Object... words) throws IOException {
+    Running running = start(words);
+    DATABASES.push(running);
+    return running;
+  }
+
   static String run(Object... words) throws Exception {
     return start(words).finish();
   }
@@ -135,8 +143,11 @@ final class Programs {
 
   private static void cleanUp() {
     try {
-      for (Running running : RUNNING) {
-        // A database that is killed leaves its shared memory behind.
+      // Surefire halts a JVM that needs 30 s to exit, so there is no time for gateways to drain.
+      RUNNING.stream()
+          .filter(it -> it.process().isAlive() && !DATABASES.contains(it))
+          .forEach(Running::close);
+      for (Running running : DATABASES) {
         running.process().destroy();
         running.process().waitFor(5, TimeUnit.SECONDS);
         running.close();
