@@ -17,6 +17,7 @@ pub mod production;
 pub mod raw;
 pub mod redis;
 pub mod released;
+pub mod reordering;
 pub mod stall;
 pub mod suite;
 pub mod tamper;

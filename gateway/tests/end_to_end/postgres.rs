@@ -16,6 +16,7 @@ mod installing;
 mod kept_locks;
 mod live_install;
 mod logins;
+mod message_order;
 mod neighbours;
 mod observing;
 mod old_fences;

@@ -1,6 +1,6 @@
 //! PostgreSQL's parsers, fed by fuzzers: see [`crate::fuzz`].
 
-use super::relay::{Answer, Options, Passes, Phase, Relay, Request};
+use super::relay::{Answer, Options, Passes, Phase, Relay, Request, Route};
 use super::wire::messages;
 use super::wire::startup::Startup;
 use super::wire::statement::{Quoting, SETTING, Verdict, judge};
@@ -42,7 +42,11 @@ pub(crate) fn dialog(input: &[u8]) {
     };
     let options = Options {
         shares_backend: bits & 1 != 0,
-        has_own_backend: bits & 1 == 0,
+        route: match (bits & 1, bits & 2) {
+            (0, 0) => Route::Direct,
+            (0, _) => Route::Proxy,
+            _ => Route::Pooler,
+        },
         read_only: bits & 4 != 0,
         has_login: bits & (8 | 128) != 0,
         has_rules: bits & 64 == 0,

@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 
 use self::expected::{Expected, Fate};
 use self::opening::Opening;
+pub(super) use self::order::Route;
 use self::prepared::Names;
 use self::presenting::Admission;
 use self::read_only::ReadOnly;
@@ -38,6 +39,7 @@ mod lone_units;
 #[cfg(test)]
 mod model;
 mod opening;
+mod order;
 mod own_messages;
 mod pinning;
 pub(super) mod places;
@@ -47,7 +49,6 @@ mod read_only;
 pub(super) mod shell;
 #[cfg(test)]
 mod tests;
-mod ticket_portals;
 mod transaction;
 mod whole_units;
 
@@ -79,8 +80,6 @@ pub(super) struct Relay {
     is_holder: bool,
     /// The start of a transaction that the client has begun, and the server has not been told of.
     opening: Option<Opening>,
-    /// Whether the server still has the prepared statement that presents an opening's passes.
-    has_ticket_statement: bool,
     /// The passes that were last presented before a transaction took its snapshot.
     early_passes: String,
     events: VecDeque<Event>,
@@ -97,9 +96,7 @@ pub(super) struct Options {
     pub(super) read_only: bool,
     /// The gateway is in transaction mode, so a pooler may share the server connection.
     pub(super) shares_backend: bool,
-    /// The session is connected to PostgreSQL without a pooler, so its prepared statements last
-    /// until it ends.
-    pub(super) has_own_backend: bool,
+    pub(super) route: Route,
     /// The user name or the start-up packet has locks, which fence all work of the session.
     pub(super) has_login: bool,
 }
@@ -223,7 +220,6 @@ impl Relay {
             server_error: ServerError::None,
             is_holder: false,
             opening: None,
-            has_ticket_statement: false,
             early_passes: String::new(),
             events: VecDeque::new(),
         }

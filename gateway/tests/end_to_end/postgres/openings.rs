@@ -6,6 +6,7 @@ use crate::common::{Bed, ticket};
 use crate::postgres::batches::WRITE;
 use crate::postgres::kept_locks::holder;
 use crate::postgres::routes::{Route, routes};
+use crate::postgres::schema::run;
 use crate::postgres::transaction_tickets::{PRESENT, local};
 
 fn present(token: u64) -> String {
@@ -112,5 +113,41 @@ async fn the_servers_timeout_ends_a_client_that_pauses_after_its_opening() {
             .await;
         raw.run(opening).await;
         assert!(raw.until(1).await[0].starts_with("error 25P03"));
+    }
+}
+
+#[tokio::test]
+async fn an_answered_begin_stops_the_timeout_of_idle_sessions() {
+    let bed = Bed::new().await;
+    let (gateway, admin) = (bed.gateway().await, bed.admin().await);
+    let mut raw = holder(&bed, gateway.address, "orders/first").await;
+    let mut idle = bed.raw(bed.server.address()).await;
+    run(&admin, "begin; lock table fence.hw").await;
+    let limit = "set idle_session_timeout = '2s'";
+    assert_eq!(raw.run(&[limit, "begin"]).await, "ok ok");
+    // The admission waits for the table until the timeout has ended a session that was idle later.
+    raw.send(&query(&present(7))).await;
+    assert_eq!(idle.run(&[limit]).await, "ok");
+    assert!(idle.until(1).await[0].starts_with("error 57P05"));
+    run(&admin, "commit").await;
+    assert_eq!(raw.outcome(b"", 1).await, ["done SELECT 1"]);
+    assert_eq!(raw.run(&[WRITE, "commit"]).await, "ok ok");
+    assert!(raw.until(1).await[0].starts_with("error 57P05"));
+}
+
+#[tokio::test]
+async fn an_opening_needs_no_prepared_statement_of_an_earlier_one() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let reset = "create function reset_session() returns void language plpgsql
+        as 'begin execute ''deallocate all''; end'";
+    bed.sql(reset).await;
+    let mut raw = holder(&bed, gateway.address, "orders/first").await;
+    for token in 7..10 {
+        let transaction = ["begin", &present(token), WRITE, "commit"];
+        assert_eq!(raw.run(&transaction).await, "ok ok ok ok");
+        let prepared = raw.say(&["table pg_prepared_statements"]).await;
+        assert_eq!(prepared, ["done SELECT 0"]);
+        assert_eq!(raw.run(&["select reset_session()"]).await, "ok");
     }
 }

@@ -199,7 +199,7 @@ async fn a_failed_ticket_injection_returns_an_error() {
     let bed = Bed::new().await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
     // The server discards messages after an error, as it does after a cancelled statement.
-    let (misspelling, spell) = Misspelling::start(server, "show server_version").await;
+    let (misspelling, spell) = Misspelling::start(server, "case when").await;
     let gateway = bed
         .gateway_where(|postgres| {
             postgres.mode = FenceMode::Transaction;
@@ -287,7 +287,7 @@ async fn the_server_never_sees_a_sessions_tickets() {
         let mut raw = bed.raw_login(way.address, "app", &further).await.unwrap();
         assert_eq!(raw.say(&[WRITE]).await, ["done UPDATE 1"]);
         let said = raw
-            .ask("select coalesce(current_setting('fence.ticket', true), '') = ''")
+            .ask("select strpos(current_setting('fence.ticket', true), 'lk1.') = 0")
             .await;
         assert!(said.iter().any(|word| word.ends_with('t')), "{said:?}");
     }

@@ -179,11 +179,11 @@ async fn a_new_holder_sees_its_predecessors_commits() {
     }
 }
 
-/// Leak 4: after a COMMIT inside a statement, the earlier token check no longer holds. Later writes
-/// are refused: the injected tickets end with their transaction, and the gateway cannot inject them
-/// into the next one. A procedure runs in a block, where the server refuses its COMMIT.
+/// Leak 4: after a COMMIT inside a statement, the earlier token check no longer holds. So the later
+/// statements of a Query get another pin. A procedure runs in a block, where the server refuses its
+/// COMMIT.
 #[tokio::test]
-async fn writes_after_an_inner_commit_are_refused() {
+async fn no_write_after_an_inner_commit_runs_without_a_pin() {
     let bed = Bed::new().await;
     let ways = ways(&bed).await;
     let twice = "create procedure twice() language plpgsql as $$ begin
@@ -191,7 +191,9 @@ async fn writes_after_an_inner_commit_are_refused() {
         update orders set n = n + 100 where id = 1; end $$";
     bed.sql(twice).await;
     let one = "update orders set n = n + 1 where id = 1";
-    let hundred = "update orders set n = n + 100 where id = 1";
+    // Only a pin takes an advisory lock with two keys.
+    let hundred = "update orders set n = n + 100 where id = 1 and exists (
+        select from pg_locks where pid = pg_backend_pid() and objsubid = 2)";
     let mut token = 10;
     for gateway in addresses(&ways) {
         for text in [
@@ -204,17 +206,19 @@ async fn writes_after_an_inner_commit_are_refused() {
             token += 1;
             let mut a = holder(&bed, gateway, token).await;
             let said = a.say(&[&text]).await;
-            let refusal = said.last().unwrap();
             let is_routine = text.starts_with("do") || text.starts_with("call");
-            let expected = if is_routine { "error 2D000" } else { "FN002" };
-            assert!(refusal.starts_with(expected), "{text}: {said:?}");
+            let expected = if is_routine { "error 2D000" } else { "done" };
+            assert!(
+                said.last().unwrap().starts_with(expected),
+                "{text}: {said:?}"
+            );
             a.say(&["rollback"]).await;
             // The session keeps its ticket, and can write in its next transaction.
             assert_eq!(a.say(&[&write("a")]).await, ["done UPDATE 1"]);
         }
     }
-    // Only the writes before the inner commits have taken effect.
-    assert_eq!(bed.sql("select n from orders where id = 1").await, ["6"]);
+    // Both writes of the three scripts have taken effect on each route, and none of a routine.
+    assert_eq!(bed.sql("select n from orders where id = 1").await, ["606"]);
 }
 
 /// Leak 5, first half: a transaction that stays open could keep newer holders out. So one that has

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::admin::batches::Registration;
 use super::identity::Facts;
-use super::incarnation::{Backend, Incarnation};
+use super::incarnation::{Backend, Incarnation, Reached};
 use super::remembered::Origin;
 use super::roster::Handle;
 use crate::admission::login::FencedLogin;
@@ -97,8 +97,13 @@ impl Writer {
         }
     }
 
+    /// Returns the session's connection as the server saw it at the login.
+    pub(crate) fn reached(&self) -> Option<Reached> {
+        self.facts.reached
+    }
+
     /// Whether the login reached a backend itself. A pooler announces a process ID of its own.
-    pub(crate) fn is_direct(&self) -> bool {
+    pub(crate) fn has_own_backend(&self) -> bool {
         let Facts { reached, pid, .. } = self.facts;
         reached.is_some_and(|it| Some(it.pid) == pid)
     }

@@ -9,7 +9,7 @@ use self::model::{Model, take_message};
 use self::promise::{Handover, Observed, assert_variety};
 use self::script::{Dice, Flight, Terms, generate, in_words, seeds, story};
 use self::statements::{Dialect, WRITE};
-use super::{Answer, Options, Passes, Phase, Quoting, Relay, Request};
+use super::{Answer, Options, Passes, Phase, Quoting, Relay, Request, Route};
 use crate::fence::refusal::Refusal;
 use crate::net::buffer::Buffer;
 
@@ -223,7 +223,11 @@ fn for_each_conversation(
     for seed in seeds(1000) {
         let options = Options {
             shares_backend: seed % 5 < 3,
-            has_own_backend: seed % 5 >= 3,
+            route: match (seed % 5, seed % 2) {
+                (..3, _) => Route::Pooler,
+                (_, 0) => Route::Direct,
+                _ => Route::Proxy,
+            },
             has_login: matches!(seed % 5, 0 | 1 | 3),
             has_rules: seed % 5 == 1,
             ..Options::default()

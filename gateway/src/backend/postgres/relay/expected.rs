@@ -55,8 +55,8 @@ pub(super) enum Fate {
     Replaced(Arc<TicketStatement>),
     /// The client gets only an error, which it takes for the answer to its next message.
     Dropped,
-    /// Dropped, in front of a Query. After an error the server waits for a Sync that the client
-    /// will not send.
+    /// Dropped, in front of a Query. The client takes an error for the answer to that Query, which
+    /// the server skips up to a Sync of the gateway, or refuses behind one.
     BeforeQuery,
     /// Dropped, because the client expects no answer, not even an error. An error ends the session.
     Aside,
@@ -119,6 +119,8 @@ pub(super) struct Expected {
     written: Position,
     /// Whether the server has answered an Execute of the client, but not yet the end of its unit.
     has_executed: bool,
+    /// Whether the client has got the error of a [`Fate::BeforeQuery`] whose Query is unanswered.
+    has_failed_before_query: bool,
     mode: Mode,
     unit: Unit,
     /// The state as of the server's last answer.
@@ -308,6 +310,7 @@ impl Expected {
             Fate::BeforeQuery => Mode::NeedsSync,
             _ => Mode::Skipping,
         };
+        self.has_failed_before_query |= failed.fate == Fate::BeforeQuery;
         while self.oldest().is_some_and(|it| it.sent != resumes_at) {
             self.pop();
         }
@@ -316,6 +319,11 @@ impl Expected {
             false => Mode::Normal,
         };
         first..self.front
+    }
+
+    /// Whether the client has already got an error for the message that the server answers next.
+    pub(super) fn has_reported_error(&self) -> bool {
+        self.has_failed_before_query
     }
 
     /// Records a CopyInResponse.
@@ -446,6 +454,7 @@ impl Expected {
         self.front.0 += 1;
         if entry.fate == Fate::Forwarded {
             self.has_executed |= entry.sent == Sent::Execute;
+            self.has_failed_before_query &= !entry.ends_unit();
             self.has_executed &= !entry.ends_unit();
         }
         Some(entry)

@@ -42,7 +42,7 @@ impl Relay {
             self.held = Held::default();
             return Ok(());
         }
-        self.send_opening();
+        self.send_opening_before(header);
         self.hold_unit();
         match header.kind {
             QUERY | FUNCTION_CALL | PARSE | BIND | DESCRIBE | EXECUTE | CLOSE => {
@@ -132,7 +132,7 @@ impl Relay {
             Message::Parse { name, meaning } => return self.forward_parse(header, &name, meaning),
             Message::Bind(bind) => return self.forward_bind(header, bind),
             Message::FunctionCall => {
-                self.pin_before(Step::Run(Kind::Query), &Fate::BeforeQuery);
+                self.pin_before_query(Step::Run(Kind::Query));
                 self.expect(Sent::Query, Step::Run(Kind::Query));
             }
             Message::Execute { portal, meaning } => {
@@ -177,6 +177,7 @@ impl Relay {
         if objection == Some(Objection::LongName) {
             return self.violation("the name of a prepared statement is too long".into());
         }
+        self.await_order(header, &message)?;
         if self.depends_on_tickets(&message) || self.is_in_doubt(&message) {
             self.await_mark(Mark::UnitEnd)?;
         }
@@ -212,9 +213,7 @@ impl Relay {
         if self.options.has_rules && message.runs(|kind| kind == Kind::TwoPhase) {
             self.events.push_back(Event::ObservedTwoPhase);
         }
-        self.bind_ticket_portals(header);
         self.note_for_read_only(header);
-        self.has_ticket_statement &= !message.runs(Kind::may_deallocate);
         self.forward(header, message);
         Ok(())
     }
@@ -297,7 +296,7 @@ impl Relay {
     fn forward_parse(&mut self, header: Header, name: &[u8], meaning: Prepared) {
         if self.expected.forecast().status == Status::Open {
             // A Parse locks the statement's tables, with which a paused holder could block others.
-            self.pin_before(meaning.step(), &Fate::Dropped);
+            self.pin_before(meaning.step());
         }
         match &meaning {
             Prepared::LocalTickets { statement, .. } => {
@@ -320,14 +319,14 @@ impl Relay {
         {
             return self.present_in_bind(header, &bind, statement, on_server.as_deref());
         }
-        self.pin_before(bind.meaning.step(), &Fate::Dropped);
+        self.pin_before(bind.meaning.step());
         self.up.pass(header.total as u64);
         let position = self.expect(Sent::Bind, Step::Nothing);
         self.portals.set(position, &bind.portal, bind.meaning);
     }
 
     fn forward_execute(&mut self, header: Header, portal: &[u8], meaning: &Prepared) {
-        self.pin_before(meaning.step(), &Fate::Dropped);
+        self.pin_before(meaning.step());
         let step = self.qualify(meaning.step(), self.expected.forecast());
         for text in self.statements_before(step) {
             self.run(&text, &[], Step::Nothing, &Fate::Dropped);

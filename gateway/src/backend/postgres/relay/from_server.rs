@@ -122,7 +122,10 @@ impl Relay {
         if self.is_next_answer(&Fate::Aside) {
             return self.fail_aside(fields);
         }
-        self.down.pass(header.total as u64);
+        match self.expected.has_reported_error() {
+            true => self.down.discard(header.total as u64),
+            false => self.down.pass(header.total as u64),
+        }
         self.server_error = ServerError::Ordinary;
         let failed = self.expected.fail();
         self.statements.discard(&failed);

@@ -4,17 +4,19 @@
 //!
 //! ```text
 //! the client sends          the server gets
-//! BEGIN                     nothing
+//! BEGIN                     a Flush, which has no answer
 //! SELECT set_config(..)     nothing; the gateway admits the ticket on its own connection
 //! UPDATE ..                 BEGIN, SELECT set_config(..) WHERE pin(..), UPDATE ..
 //! ```
 //!
 //! - No Sync separates the opening from that message, so the server skips the message's unit if
-//!   the opening fails. The work in later units waits for the opening's answer.
+//!   the opening fails. The work in later units waits for the opening's answer, and so does a Query
+//!   that could overtake the opening (see `order`). Behind a pooler, nothing is held.
 //! - Such a failure ends the session. So does a successor that finds a transaction with its pin.
 //! - A remembered pass is not held. Only the pin checks it, and a client may present a ticket
 //!   merely to have it checked.
-//! - If the client pauses, the opening is sent alone, so that the server's timeouts apply.
+//! - The server gets a Flush in place of the `BEGIN`, which stops its `idle_session_timeout`. If
+//!   the client pauses, the opening is sent alone, so that the timeouts for transactions apply.
 
 use std::sync::Arc;
 
@@ -25,13 +27,10 @@ use super::lone_units::{LoneUnit, Source};
 use super::prepared::Prepared;
 use super::presenting::Admission;
 use super::transaction::Step;
-use super::{Passes, Relay, ServerError, Wait};
-use crate::backend::postgres::wire::messages::{self, Header};
+use super::{Passes, Relay, Route, ServerError, Wait};
+use crate::backend::postgres::wire::messages::{self, Header, frontend};
 use crate::backend::postgres::wire::statement::control::{self, Kind};
 use crate::limits::STATEMENT_LOOK_BYTES;
-
-/// The name of the prepared statement that presents and pins an opening's passes.
-const TICKET_STATEMENT: &[u8] = b"lockd_ticket";
 
 /// The statements that the gateway has answered, and not sent to the server.
 #[derive(Clone, Debug)]
@@ -58,13 +57,23 @@ impl Relay {
             && self.is_idle()
             && self.server_error == ServerError::None
             && self.down.is_between_messages()
-            // These sessions need messages of the gateway in front of each transaction.
-            && self.read_only.is_none()
-            && self.login_passes.text.is_empty();
+            && self.options.route != Route::Pooler
+            // A read-only session needs messages of the gateway in front of each transaction.
+            && self.read_only.is_none();
         match &self.opening {
             None if may_answer && self.is_outside() => Ok(self.hold_begin().is_some()),
             Some(Opening { passes: None, .. }) if may_answer => self.hold_ticket(header),
             _ => Ok(false),
+        }
+    }
+
+    /// Sends the opening, if there is one, in front of the client's next message.
+    pub(super) fn send_opening_before(&mut self, header: Header) {
+        if self.opening.is_some() {
+            self.send_opening();
+            if self.may_overtake(header) {
+                self.send_sync(Fate::Aside);
+            }
         }
     }
 
@@ -75,7 +84,10 @@ impl Relay {
         };
         let begin = Step::Run(Kind::Begin);
         self.prepare_unnamed(&opening.begin, Prepared::Runs(begin));
-        self.execute_aside(b"", &[], begin);
+        // A new transaction has no unnamed portal yet, which this Bind would replace.
+        self.send(Sent::Bind, &messages::bind(b"", b"", &[]), &Fate::Aside);
+        self.up.insert(&messages::execute(b""));
+        self.expected.push(Sent::Execute, begin, Fate::Aside);
         match opening.unnamed {
             Unnamed::Begin => {}
             Unnamed::Nothing => {
@@ -117,6 +129,7 @@ impl Relay {
             unnamed,
         });
         self.answer_unit(unit.length, &answer);
+        self.up.insert(&messages::message(frontend::FLUSH, b""));
         Some(())
     }
 
@@ -176,42 +189,15 @@ impl Relay {
     }
 
     /// Sends one statement that sets `fence.ticket` to the transaction's passes and pins them.
-    /// Parsing adds a sixth to that statement's cost, so a session without a pooler prepares it
-    /// only once.
     fn send_ticket(&mut self, passes: Passes) {
         let text =
-            || format!("select pg_catalog.set_config('fence.ticket', $1, true) where {PIN}($1)");
-        let (values, step, fate) = ([passes.text.as_str()], Step::PinnedTicket, &Fate::Aside);
-        if self.options.has_own_backend {
-            if !std::mem::replace(&mut self.has_ticket_statement, true) {
-                let parse = messages::parse(TICKET_STATEMENT, text().as_bytes());
-                self.send(
-                    Sent::Close,
-                    &messages::close_statement(TICKET_STATEMENT),
-                    fate,
-                );
-                self.send(Sent::Parse, &parse, fate);
-            }
-            self.execute_aside(TICKET_STATEMENT, &values, step);
-        } else {
-            self.run(&text(), &values, step, fate);
-        }
+            format!("select pg_catalog.set_config('fence.ticket', $1, true) where {PIN}($1)");
+        self.run(&text, &[&passes.text], Step::PinnedTicket, &Fate::Aside);
         self.early_passes = passes.text;
     }
 
     fn prepare_unnamed(&mut self, text: &[u8], meaning: Prepared) {
         let parsed = self.send(Sent::Parse, &messages::parse(b"", text), &Fate::Aside);
         self.statements.set(parsed, b"", meaning);
-    }
-
-    /// Runs a prepared statement in the unnamed portal, which a new transaction does not have yet.
-    fn execute_aside(&mut self, statement: &[u8], values: &[&str], step: Step) {
-        self.send(
-            Sent::Bind,
-            &messages::bind(b"", statement, values),
-            &Fate::Aside,
-        );
-        self.up.insert(&messages::execute(b""));
-        self.expected.push(Sent::Execute, step, Fate::Aside);
     }
 }

@@ -2,6 +2,7 @@
 //! The server raises a refusal, so that the transaction fails as it does after any other error.
 
 use super::expected::{Fate, Position, Sent, Unit};
+use super::order::is_simple;
 use super::transaction::{Status, Step};
 use super::{CANCELLED, Event, Relay, Wait};
 use crate::backend::postgres::wire::messages::{self, Header, frontend};
@@ -130,7 +131,7 @@ impl Relay {
             self.events.push_back(Event::RefusedTwoPhase);
         }
         let mut text = denial.statement();
-        if fate_before(header) == Fate::Dropped {
+        if !is_simple(header) {
             self.raise(header, &text);
             return Ok(());
         }
@@ -150,13 +151,5 @@ impl Relay {
     pub(super) fn raise(&mut self, header: Header, statement: &str) {
         self.run(statement, &[], Step::Run(Kind::Query), &Fate::Dropped);
         self.up.discard(header.total as u64);
-    }
-}
-
-/// Returns the fate of the gateway's own messages in front of a client's request.
-pub(super) fn fate_before(header: Header) -> Fate {
-    match header.kind {
-        frontend::QUERY | frontend::FUNCTION_CALL => Fate::BeforeQuery,
-        _ => Fate::Dropped,
     }
 }

@@ -15,7 +15,9 @@
 //! - If the gateway cannot read a statement that could part a ticket from its pin, it refuses it.
 //!
 //! In transaction mode, the pin of a login's locks is due at the start of each transaction,
-//! whatever tickets that transaction presents or withdraws.
+//! whatever tickets that transaction presents or withdraws. If the transaction has presented none,
+//! the pin also puts the login's passes into `fence.ticket`, where the triggers of guard rules find
+//! them.
 //!
 //! # Example: one ticket
 //!
@@ -178,10 +180,11 @@ impl Relay {
         statements
     }
 
-    /// Sends the pin, if the client's next message needs one for this step.
-    pub(super) fn pin_before(&mut self, step: Step, fate: &Fate) {
+    /// Sends the pin, if the client's next message of the extended protocol needs one for this
+    /// step.
+    pub(super) fn pin_before(&mut self, step: Step) {
         if self.needs_pin_before(step, self.expected.forecast()) {
-            self.send_pin(fate);
+            self.send_pin(&Fate::Dropped);
         }
     }
 
@@ -244,7 +247,7 @@ impl Relay {
         state.pin != Pin::Held && self.is_fenced(state)
     }
 
-    fn pins_session(&self) -> bool {
+    pub(super) fn pins_session(&self) -> bool {
         !self.login_passes.text.is_empty()
     }
 
@@ -264,12 +267,14 @@ impl Relay {
             spell(values.len(), passes)
         };
         let own = "pg_catalog.current_setting('fence.ticket', true)";
-        let mut calls = Vec::new();
+        let (mut calls, mut otherwise) = (Vec::new(), String::new());
         if self.pins_session() {
-            calls.push(format!("{PIN}({})", argument(&self.login_passes.text)));
+            let login = argument(&self.login_passes.text);
+            calls.push(format!("{PIN}({login})"));
+            otherwise = format!(" else pg_catalog.set_config('fence.ticket', {login}, true) <> ''");
         }
         calls.push(format!(
-            "case when pg_catalog.starts_with({own}, '{{') then {PIN}({own}) end"
+            "case when pg_catalog.starts_with({own}, '{{') then {PIN}({own}){otherwise} end"
         ));
         calls.extend(self.expected.deferred().pins(argument));
         (format!("select {}", calls.join(", ")), values)

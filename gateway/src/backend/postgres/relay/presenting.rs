@@ -75,9 +75,8 @@ impl Relay {
         // PostgreSQL 18 would not commit the Query behind them.
         if let Some(first) = query.statements.first()
             && query.tickets_of(first).is_empty()
-            && self.expected.forecast().status == Status::Open
         {
-            self.pin_before(Step::Run(first.kind), &Fate::BeforeQuery);
+            self.pin_before_query(Step::Run(first.kind));
         }
         if self.is_lock_without_block(query) {
             for text in self.statements_before(Step::Run(Kind::Lock)) {

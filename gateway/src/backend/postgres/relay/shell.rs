@@ -14,7 +14,7 @@ use super::audit::MISSING_PIN;
 use super::cancels::{Cause, Waiting};
 use super::expected::Position;
 use super::own_messages::TWO_PHASE;
-use super::{Answer, CANCELLED, Event, Options, Passes, Phase, Relay, Request};
+use super::{Answer, CANCELLED, Event, Options, Passes, Phase, Relay, Request, Route};
 use crate::admission::hold::InputHold;
 use crate::backend::postgres::cancel_requests::Watch;
 use crate::backend::postgres::fence::replacement::REPLACED;
@@ -58,7 +58,7 @@ pub(crate) struct Shell {
 impl Shell {
     pub(crate) fn new(
         client: Stream,
-        server: Stream,
+        mut server: Stream,
         authenticated: Authenticated,
         session: Session,
     ) -> Shell {
@@ -67,7 +67,7 @@ impl Shell {
             observes: session.gateway.server.observes,
             read_only: session.is_read_only_without_tickets(),
             shares_backend: session.injects(),
-            has_own_backend: !session.injects() && session.writer.is_direct(),
+            route: route(&session, server.wire_mut().own_port().ok().flatten()),
             has_login: session.has_login(),
         };
         let down = [messages::ready(), authenticated.server_ahead].concat();
@@ -426,6 +426,19 @@ impl Shell {
             down.sent(down.cleared().len());
         }
         Ok(())
+    }
+}
+
+/// Finds out how a session reaches its backend. `own_port` is the gateway's port of that
+/// connection, which the server sees only if no program is in between. A Unix socket has none.
+fn route(session: &Session, own_port: Option<u16>) -> Route {
+    let server_sees = session.writer.reached().map(|it| it.port);
+    if session.injects() || !session.writer.has_own_backend() {
+        Route::Pooler
+    } else if own_port.is_some_and(|it| server_sees == Some(it.into())) {
+        Route::Direct
+    } else {
+        Route::Proxy
     }
 }
 

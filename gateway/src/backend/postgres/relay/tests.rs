@@ -68,6 +68,7 @@ fn pooled_world() -> World {
         1,
         Options {
             shares_backend: true,
+            route: Route::Pooler,
             ..Options::default()
         },
     )
@@ -96,10 +97,19 @@ fn a_pooler_gets_no_half_unit_before_the_previous_one_is_answered() {
 }
 
 #[test]
-fn a_kept_lock_shares_the_round_trip_of_its_begin_behind_a_pooler() {
+fn a_pooler_gets_a_holders_begin_at_once() {
+    let mut world = pooled_world();
+    assert_eq!(errors(&mut world, &[query(LOOSE), query("commit")]), "");
+    offer(&mut world.relay, &[query("begin")]);
+    assert!(world.relay.up.cleared() == query("begin") && world.relay.down.all_sent());
+}
+
+#[test]
+fn a_kept_lock_shares_the_round_trip_of_its_begin_behind_a_proxy() {
     let flush = message(frontend::FLUSH, b"");
     for rest in [flush, [run(b"", &["a"]), sync()].concat()] {
-        let mut world = pooled_world();
+        let mut world = world();
+        world.relay.options.route = Route::Proxy;
         assert_eq!(errors(&mut world, &[query(LOOSE), query("commit")]), "");
         offer(&mut world.relay, &[query("begin")]);
         offer(&mut world.relay, &[parse(b"", PRESENT), rest.clone()]);
@@ -154,7 +164,8 @@ fn begin_and_a_new_ticket_wait_for_the_next_statement_but_a_remembered_pass_does
             relay.advance();
             relay.answer(Answer::Admitted(vec![passes("b").unwrap()], None));
             relay.advance();
-            assert_eq!(relay.up.all_sent(), !is_remembered);
+            let has_only_flush = relay.up.cleared() == message(frontend::FLUSH, b"");
+            assert_eq!(has_only_flush, !is_remembered);
             assert!(!relay.is_at_rest());
             if !is_remembered {
                 offer(relay, &[query(WRITE)]);
@@ -265,6 +276,24 @@ fn a_full_queue_asks_the_server_for_its_answers() {
     }
     assert_eq!(*relay.phase(), Phase::Waiting);
     assert_eq!(relay.up.cleared(), message(frontend::FLUSH, b""));
+}
+
+#[test]
+fn a_holders_query_waits_for_an_unfinished_unit_unless_the_route_is_direct() {
+    let present = [parse(b"", PRESENT), run(b"", &["a"])].concat();
+    for (route, unit, waits) in [
+        (Route::Direct, &present, false),
+        (Route::Proxy, &present, true),
+        (Route::Proxy, &unnamed(WRITE), false),
+    ] {
+        let mut world = world();
+        world.relay.options.route = route;
+        offer(&mut world.relay, &[unit.clone(), query(WRITE)]);
+        world.relay.answer(Answer::Recalled(passes("a").ok()));
+        world.relay.advance();
+        assert_eq!(world.relay.up.cleared().ends_with(&query(WRITE)), !waits);
+        assert_eq!(world.exchange(b"", usize::MAX).last().unwrap(), "ZI");
+    }
 }
 
 #[test]

@@ -9,7 +9,6 @@ pub(super) struct Transaction {
     pub(super) progress: Progress,
     pub(super) savepoints: Savepoints,
     pub(super) pin: Pin,
-    pub(super) portals: Portals,
     /// Whether the client has presented tickets that need a pin. A rollback to a savepoint may have
     /// removed them since, which only the server knows.
     pub(super) has_tickets: bool,
@@ -62,16 +61,6 @@ pub(super) enum Pin {
     Outdated,
 }
 
-/// The state of the portals that carry a session's tickets in transaction mode.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Portals {
-    #[default]
-    Missing,
-    Bound,
-    /// The portals were bound after a savepoint, so a rollback to it closes them.
-    BoundInSavepoint,
-}
-
 /// The effect of one message or statement on its transaction, if it succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -91,7 +80,6 @@ pub(super) enum Step {
     UnboundTicket(Kind),
     /// The gateway's own statement that pins all tickets of the transaction and of its session.
     Pin,
-    BindPortals,
 }
 
 impl Step {
@@ -146,10 +134,6 @@ impl Transaction {
                     self.savepoints = Savepoints::BeforePin;
                 }
             }
-            Step::BindPortals if self.savepoints == Savepoints::None => {
-                self.portals = Portals::Bound;
-            }
-            Step::BindPortals => self.portals = Portals::BoundInSavepoint,
         }
     }
 
@@ -183,9 +167,7 @@ impl Transaction {
             Kind::Unset | Kind::ResetAll => self.outdate_pin(),
             Kind::Lock => self.progress = self.progress.max(Progress::Locked),
             Kind::Notify => self.progress = self.progress.max(Progress::Notified),
-            Kind::CloseAll | Kind::DiscardAll | Kind::Vacuum => {
-                (self.portals, self.progress) = (Portals::Missing, Progress::Snapshot);
-            }
+            Kind::CloseAll | Kind::DiscardAll | Kind::Vacuum => self.progress = Progress::Snapshot,
             Kind::Query
             | Kind::Utility
             | Kind::CopyIn
@@ -199,9 +181,6 @@ impl Transaction {
 
     fn roll_back_to_savepoint(&mut self) {
         self.status = Status::Open;
-        if self.portals == Portals::BoundInSavepoint {
-            self.portals = Portals::Missing;
-        }
         if self.savepoints == Savepoints::BeforePin {
             self.outdate_pin();
         }

@@ -134,15 +134,14 @@ return regexp_replace(pattern, '([\\%_])', '\\\1', 'g')
 -- that covers it, a session with several could block on an admission in mid-transaction, and delay
 -- other writers that the admission waits for.
 --
--- In transaction mode, the gateway passes the tickets at the start of each transaction, in the
--- names of portals that end with it and are never run: one for each pass, and some with pieces of
--- the text 'token:lock token:lock ..', the locks in hexadecimal. Only the passes prove anything;
--- the rest is for error messages. An invented pass matches no row; a client that replays a pass has
--- in effect presented the ticket again.
---
 -- When a client sets fence.ticket for one transaction, its gateway replaces the value by
--- '{pass,..} token:lock ..', in either mode. The server then ends the tickets as it ends any local
--- setting.
+-- '{pass,..} token:lock ..', with the locks in hexadecimal. In transaction mode, the gateway sets a
+-- login's tickets in the same way. The server then ends the tickets as it ends any local setting.
+-- Only the passes prove anything; the rest is for error messages. An invented pass matches no row;
+-- a client that replays a pass has in effect presented the ticket again.
+--
+-- A gateway of 0.11.0 passes a login's tickets in the names of portals instead, which end with the
+-- transaction and are never run: one for each pass, and some with pieces of the rest.
 --
 -- Called only by the fence's triggers, as their owner.
 create or replace function fence.carried() returns text[] language plpgsql as $$

@@ -3,8 +3,8 @@
 
 use super::client::Action::{self, EndUnit, Pause, SetConfig, SetLocal, SetSession, Sql};
 use super::client::Framing::{self, OneQuery, OpenUnit, Queries, Units};
-use crate::backend::postgres::relay::Options;
 use crate::backend::postgres::relay::conversations::statements as sql;
+use crate::backend::postgres::relay::{Options, Route};
 
 #[derive(Clone, Copy)]
 pub(super) struct Instance {
@@ -52,13 +52,18 @@ const DIRECT: Options = Options {
     observes: false,
     read_only: false,
     shares_backend: false,
-    has_own_backend: true,
+    route: Route::Direct,
     has_login: false,
+};
+
+const PROXIED: Options = Options {
+    route: Route::Proxy,
+    ..DIRECT
 };
 
 const POOLED: Options = Options {
     shares_backend: true,
-    has_own_backend: false,
+    route: Route::Pooler,
     ..DIRECT
 };
 
@@ -194,6 +199,21 @@ pub(super) const PIPELINES: &[Instance] = &[
         ..BROAD
     },
     Instance {
+        name: "pipelined transactions behind a pooler",
+        options: POOLED,
+        actions: &[
+            BEGIN,
+            A,
+            WRITE,
+            COMMIT,
+            Sql("insert into t default values; commit"),
+        ],
+        in_pairs: &[Queries],
+        depth: 3,
+        has_cancels: true,
+        ..IN_BLOCK
+    },
+    Instance {
         name: "pipelined savepoints",
         options: POOLED,
         actions: &[
@@ -251,10 +271,19 @@ pub(super) const OPENINGS: &[Instance] = &[
         ..OPENED
     },
     Instance {
-        name: "held openings behind a pooler",
+        name: "openings behind a pooler",
         options: POOLED,
         actions: &[BEGIN, SetConfig("a"), WRITE, COMMIT, Pause],
         in_pairs: &[Units],
+        depth: 3,
+        has_cancels: true,
+        ..OPENED
+    },
+    Instance {
+        name: "held openings behind a proxy",
+        options: PROXIED,
+        actions: &[BEGIN, SetConfig("a"), A, WRITE, COMMIT, Pause],
+        in_pairs: &[Queries],
         depth: 3,
         has_cancels: true,
         ..OPENED

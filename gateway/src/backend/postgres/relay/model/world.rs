@@ -11,7 +11,7 @@ use crate::backend::postgres::relay::conversations::model::{Level, Model, messag
 use crate::backend::postgres::relay::conversations::script::in_words;
 use crate::backend::postgres::relay::conversations::statements::tickets_in;
 use crate::backend::postgres::relay::conversations::{admit, passes};
-use crate::backend::postgres::relay::{Answer, Held, Phase, Quoting, Relay, Request};
+use crate::backend::postgres::relay::{Answer, Held, Phase, Quoting, Relay, Request, Route};
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::buffer::Buffer;
@@ -21,6 +21,8 @@ const SAVEPOINTS_MAX: usize = 2;
 pub(super) struct World<'a> {
     instance: &'a Instance,
     relay: Relay,
+    /// The messages that a proxy or pooler keeps until a Sync or Flush.
+    kept: Vec<u8>,
     server: Model,
     is_closed: bool,
     /// Whether rows have been committed in a unit whose end has not reached the relay.
@@ -46,6 +48,7 @@ impl<'a> World<'a> {
         let mut world = World {
             instance,
             relay: Relay::new(instance.options, Quoting::default(), b"", b""),
+            kept: Vec::new(),
             server: Model::default(),
             is_closed: false,
             has_unit_committed: false,
@@ -85,6 +88,7 @@ impl<'a> World<'a> {
         };
         World {
             relay,
+            kept: self.kept.clone(),
             server: self.server.clone(),
             ..*self
         }
@@ -97,7 +101,6 @@ impl<'a> World<'a> {
         format!("{:?}", (relay.expected.without_queue(), &relay.opening)).hash(&mut hasher);
         (
             relay.is_holder,
-            relay.has_ticket_statement,
             &relay.early_passes,
             relay.server_error as u8,
             self.has_unit_committed,
@@ -162,7 +165,7 @@ impl<'a> World<'a> {
             if !self.relay.up.all_sent() {
                 self.relay.note_write();
             }
-            drain(&mut self.relay.up, &mut to_server);
+            self.forward(&mut to_server);
             drain(&mut self.relay.down, &mut to_client);
             match self.relay.phase() {
                 _ if self.is_closed => {}
@@ -205,13 +208,30 @@ impl<'a> World<'a> {
         }
     }
 
+    /// Moves the relay's output to the server. On the way, a Query overtakes the messages of an
+    /// unfinished unit, unless the route is direct.
+    fn forward(&mut self, to_server: &mut Vec<u8>) {
+        let mut sent = Vec::new();
+        drain(&mut self.relay.up, &mut sent);
+        while let Some((kind, body)) = take_message(&mut sent) {
+            if kind == b'Q' && self.instance.options.route != Route::Direct {
+                to_server.extend(message(kind, &body));
+                continue;
+            }
+            self.kept.extend(message(kind, &body));
+            if self.instance.options.route == Route::Direct || matches!(kind, b'S' | b'H') {
+                to_server.append(&mut self.kept);
+            }
+        }
+    }
+
     /// Tells the server model of an admitted ticket whose `BEGIN` the relay still holds. The client
     /// hears that it was accepted, so the server has to get it before any write.
     fn announce(&mut self, answer: &Answer, unserved: &[u8]) {
         if let Answer::Admitted(passes, None) = answer
             && let [only] = &passes[..]
             && self.relay.opening.is_some()
-            && unserved.is_empty()
+            && (unserved.is_empty() || unserved == message(b'H', b""))
         {
             self.server.announced = tickets_in(&only.text).next();
         }

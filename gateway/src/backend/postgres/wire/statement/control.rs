@@ -74,12 +74,6 @@ impl Kind {
         matches!(self, Begin | End | Chain | Savepoint | RollbackTo)
     }
 
-    /// Whether a statement of this kind may drop the session's prepared statements.
-    pub(crate) fn may_deallocate(self) -> bool {
-        use Kind::{Deallocate, DiscardAll, Routine, Unknown};
-        matches!(self, Deallocate | DiscardAll | Routine | Unknown)
-    }
-
     fn of(statement: &[u8]) -> Kind {
         let mut rest = Scanner(statement);
         let (word, mut buffer) = (rest.word(), [0; "deallocate".len()]);

@@ -7,13 +7,12 @@ impl Model {
     pub(super) fn select(&mut self, sql: &str) -> Outcome<String> {
         require(sql != FAILS_TO_RUN, "22012")?;
         require(sql != CANCELLED, "57014")?;
-        if let Some(value) = quoted_after(sql, "set_config('fence.ticket', ") {
+        if sql.contains("case when") {
+            self.run_pin_statement(sql)?;
+        } else if let Some(value) = quoted_after(sql, "set_config('fence.ticket', ") {
             self.present(&value);
             self.pin(&quoted_after(sql, "fence_api.pin(").unwrap_or_default())?;
             return Ok(value);
-        }
-        if sql.contains("fence_api.") {
-            self.run_pin_statement(sql)?;
         }
         Ok((self.rows.len() + self.transaction.level.rows).to_string())
     }
@@ -32,6 +31,10 @@ impl Model {
                 Some(passes) => self.pin(&passes)?,
                 None if branch.contains("fence_api.pin(") => self.pin(&setting)?,
                 None => {}
+            }
+            if let Some(passes) = quoted_after(branch, "set_config('fence.ticket', ") {
+                let settings = &mut self.transaction.level.settings;
+                settings.insert("fence.ticket".into(), passes);
             }
         }
         Ok(())
@@ -182,6 +185,11 @@ impl Model {
     pub(super) fn write(&mut self, rows: usize) {
         assert_eq!(self.announced, None, "a write runs without its ticket");
         self.assert_pinned("runs");
+        let setting = self.transaction.level.settings.get("fence.ticket");
+        assert!(
+            !self.is_relayed || self.session_passes.is_empty() || setting.is_some(),
+            "a guard rule would not find the login's passes"
+        );
         self.written += rows;
         self.transaction.has_snapshot = true;
         let level = &mut self.transaction.level;
