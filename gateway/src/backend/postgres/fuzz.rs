@@ -47,6 +47,7 @@ pub(crate) fn dialog(input: &[u8]) {
             (0, _) => Route::Proxy,
             _ => Route::Pooler,
         },
+        allows_two_phase: true,
         read_only: bits & 4 != 0,
         has_login: bits & (8 | 128) != 0,
         has_rules: bits & 64 == 0,

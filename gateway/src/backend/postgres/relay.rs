@@ -97,6 +97,8 @@ pub(super) struct Options {
     /// The gateway is in transaction mode, so a pooler may share the server connection.
     pub(super) shares_backend: bool,
     pub(super) route: Route,
+    /// The server accepts `PREPARE TRANSACTION`.
+    pub(super) allows_two_phase: bool,
     /// The user name or the start-up packet has locks, which fence all work of the session.
     pub(super) has_login: bool,
 }

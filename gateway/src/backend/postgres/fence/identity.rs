@@ -36,7 +36,10 @@ impl Gateway {
         if facts.is_superuser && !self.server.allow_superusers {
             return Err(Refusal::SUPERUSER);
         }
-        let Some(Reached { server, pid, port }) = facts.reached else {
+        let Some(Reached {
+            server, pid, port, ..
+        }) = facts.reached
+        else {
             return Err(Refusal::Unavailable(incarnation::UNKNOWN.into()));
         };
         if !self.enforces_rules() {

@@ -23,8 +23,8 @@ pub(crate) const EXPRESSION: &str =
 /// The reason for refusing a session whose server cannot be identified, because [`EXPRESSION`]
 /// fails on its connection.
 pub(crate) const UNKNOWN: &str = "the gateway cannot identify the server of this session: this \
-                                  role must be allowed to call pg_postmaster_start_time() and \
-                                  inet_client_port()";
+                                  role must be allowed to call pg_postmaster_start_time(), \
+                                  current_setting() and inet_client_port()";
 
 /// Identifies one run of one server by the microsecond at which it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -37,6 +37,8 @@ pub(crate) struct Reached {
     pub(crate) pid: i32,
     /// The client's port; -1 for a Unix socket.
     pub(crate) port: i32,
+    /// Whether `max_prepared_transactions` is above 0. Only a restart changes that setting.
+    pub(crate) allows_two_phase: bool,
 }
 
 /// A backend that serves a client, as the server knows it.
@@ -74,7 +76,7 @@ pub(crate) async fn ask(
 ) -> Result<Option<Reached>, AuthenticationError> {
     let sql = format!(
         "select pg_catalog.concat_ws(' ', {EXPRESSION}, pg_catalog.pg_backend_pid(), \
-         pg_catalog.inet_client_port())"
+         pg_catalog.current_setting('max_prepared_transactions'), pg_catalog.inet_client_port())"
     );
     let mut query = messages::query(&sql);
     query.extend(setup.map(messages::query).unwrap_or_default());
@@ -151,6 +153,7 @@ fn parse_row(message: &[u8]) -> Option<Reached> {
     Some(Reached {
         server: Incarnation::parse(words.next()?)?,
         pid: words.next()?.parse().ok()?,
+        allows_two_phase: words.next()? != "0",
         port: words.next().map_or(Some(-1), |port| port.parse().ok())?,
     })
 }

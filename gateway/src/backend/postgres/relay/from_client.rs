@@ -224,9 +224,9 @@ impl Relay {
         let is_long = header.total > HEADER_BYTES + STATEMENT_LOOK_BYTES;
         let matters = || {
             // On a connection that is fenced as a whole, the relay adds nothing to a transaction.
-            // It still reads each Query, because it must refuse PREPARE TRANSACTION.
-            let is_watched =
-                self.may_need_pin(self.expected.forecast()) || self.has_fenced_backend();
+            // It reads a long Query only if it must refuse a PREPARE TRANSACTION in it.
+            let may_prepare = self.has_fenced_backend() && self.options.allows_two_phase;
+            let is_watched = may_prepare || self.may_need_pin(self.expected.forecast());
             (header.kind == QUERY && is_watched)
                 || message.may_present()
                 || objection == Some(Objection::Misplaced)

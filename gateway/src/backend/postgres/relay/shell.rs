@@ -68,6 +68,10 @@ impl Shell {
             read_only: session.is_read_only_without_tickets(),
             shares_backend: session.injects(),
             route: route(&session, server.wire_mut().own_port().ok().flatten()),
+            allows_two_phase: session
+                .writer
+                .reached()
+                .is_none_or(|it| it.allows_two_phase),
             has_login: session.has_login(),
         };
         let down = [messages::ready(), authenticated.server_ahead].concat();

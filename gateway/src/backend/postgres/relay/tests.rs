@@ -279,6 +279,30 @@ fn a_full_queue_asks_the_server_for_its_answers() {
 }
 
 #[test]
+fn a_logins_long_query_is_streamed_unless_it_may_prepare_or_need_a_pin() {
+    let long = query(&format!("{WRITE} /*{}*/", " ".repeat(RELAY_BUFFER_BYTES)));
+    for (allows_two_phase, before, is_streamed) in [
+        (false, "begin", true),
+        (true, "begin", false),
+        (false, LOOSE, false),
+    ] {
+        let options = Options {
+            has_login: true,
+            allows_two_phase,
+            ..Options::default()
+        };
+        let mut world = World::new(1, options);
+        assert_eq!(errors(&mut world, &[query(before)]), "");
+        offer(&mut world.relay, std::slice::from_ref(&long));
+        let up = &world.relay.up;
+        assert_eq!(
+            (up.is_passing(), up.is_enlarged()),
+            (is_streamed, !is_streamed)
+        );
+    }
+}
+
+#[test]
 fn a_holders_query_waits_for_an_unfinished_unit_unless_the_route_is_direct() {
     let present = [parse(b"", PRESENT), run(b"", &["a"])].concat();
     for (route, unit, waits) in [

@@ -1,13 +1,17 @@
 //! Logins whose user name has locks, and `fenced_users`.
 
+use std::sync::Arc;
+
 use gateway::config::{FenceMode, Unguarded};
 use tokio_postgres::Client;
 
 use super::{LOCK, commit, gateway, gateway_with, unguarded, write};
 use crate::common::pgbouncer::PrivatePooler;
+use crate::common::raw::{msg, query};
+use crate::common::tamper::{Tamper, once};
 use crate::common::{
-    Bed, Running, certificate, connect, granting, login, refused, ticket, try_connect,
-    with_startup_tickets,
+    Bed, Running, certificate, connect, granting, login, refused, start_server_with, ticket,
+    try_connect, with_startup_tickets,
 };
 use crate::postgres::routes::section;
 use crate::postgres::schema::{code, run};
@@ -135,6 +139,25 @@ async fn a_login_runs_what_no_transaction_can() {
         let prepare = format!("begin; select '{text}'; prepare transaction 'a'");
         assert_eq!(code(&job, &prepare).await, "0A000");
     }
+}
+
+#[tokio::test]
+async fn a_logins_long_query_is_streamed_to_a_server_without_prepared_transactions() {
+    let bed = Bed::on(Arc::new(start_server_with(|it| it.settings.clear()))).await;
+    let server = bed.server.address().parse().unwrap();
+    let notice = msg(b'N', b"SNOTICE\0\0");
+    let proxy = Tamper::start(server, "unfinished", once(notice)).await;
+    let gateway = bed.gateway_where(|it| it.port = proxy.address.port()).await;
+    let mut job = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+    let text = "x".repeat(200_000);
+    let script = format!("update orders set v = '{text}' where id = 1; select 1");
+    assert_eq!(
+        job.say(&[&script]).await,
+        ["done UPDATE 1", "done SELECT 1"]
+    );
+    let unfinished = query(&format!("select 'unfinished', '{text}'"));
+    job.send(&unfinished[..100_000]).await;
+    assert_eq!(job.receive().await.unwrap().0, b'N');
 }
 
 #[tokio::test]

@@ -53,6 +53,7 @@ const DIRECT: Options = Options {
     read_only: false,
     shares_backend: false,
     route: Route::Direct,
+    allows_two_phase: false,
     has_login: false,
 };
 
