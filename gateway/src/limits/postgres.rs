@@ -37,6 +37,9 @@ pub const CANCEL_REQUEST_BYTES_MAX: usize = 12 + 256;
 /// session that is further ahead is not read from until the server has caught up.
 pub const UNANSWERED_MESSAGES_MAX: usize = 64 * 1024;
 
+/// Maximum number of unanswered messages for which an idle session keeps memory.
+pub const IDLE_QUEUE_ENTRIES_MAX: usize = 128;
+
 /// Maximum number of prepared statements of one session that may contain a ticket. All of them are
 /// remembered, because each execution presents its ticket again.
 pub const TICKET_STATEMENTS_MAX: usize = 256;

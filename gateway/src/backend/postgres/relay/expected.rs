@@ -15,7 +15,7 @@ use super::local_tickets::TicketStatement;
 use super::transaction::{Savepoints, Status, Step, Transaction};
 use crate::backend::postgres::wire::messages::backend;
 use crate::backend::postgres::wire::statement::control::Kind;
-use crate::limits::UNANSWERED_MESSAGES_MAX;
+use crate::limits::{IDLE_QUEUE_ENTRIES_MAX, UNANSWERED_MESSAGES_MAX};
 
 /// The number of an entry among all entries that a session's queue has had.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -287,6 +287,9 @@ impl Expected {
             }
         }
         self.confirmed.end_unit(status);
+        if self.entries.is_empty() {
+            self.entries.shrink_to(IDLE_QUEUE_ENTRIES_MAX);
+        }
         self.pass_markers();
         if !self.has(Mark::UnitEnd) {
             self.forecast.clone_from(&self.confirmed);
@@ -411,6 +414,12 @@ impl Expected {
     pub(super) fn without_queue(&self) -> impl std::fmt::Debug {
         let states = (&self.confirmed, &self.forecast);
         (self.mode, self.unit, self.has_executed, states)
+    }
+
+    /// Returns the number of entries for which the queue has memory.
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.entries.capacity()
     }
 
     fn mark(&mut self, entry: &Entry, behind: Position) {

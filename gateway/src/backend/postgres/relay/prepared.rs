@@ -13,7 +13,9 @@ use super::transaction::Step;
 use crate::backend::postgres::wire::messages::significant;
 use crate::backend::postgres::wire::statement::control::{Deallocation, Kind};
 use crate::backend::postgres::wire::statement::hidden::Suspicion;
-use crate::limits::{PENDING_NAMES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_MAX};
+use crate::limits::{
+    IDLE_QUEUE_ENTRIES_MAX, PENDING_NAMES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_MAX,
+};
 
 /// The meaning of a prepared statement or portal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -172,6 +174,9 @@ impl Names {
             } else {
                 self.is_incomplete = true;
             }
+        }
+        if self.pending.is_empty() {
+            self.pending.shrink_to(IDLE_QUEUE_ENTRIES_MAX);
         }
     }
 

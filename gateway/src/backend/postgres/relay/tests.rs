@@ -5,7 +5,8 @@ use super::conversations::{World, passes};
 use super::*;
 use crate::backend::postgres::wire::messages::{bind, execute, frontend, message, parse, query};
 use crate::limits::{
-    HOLDER_MESSAGE_BYTES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_MAX, UNANSWERED_MESSAGES_MAX,
+    HOLDER_MESSAGE_BYTES_MAX, IDLE_QUEUE_ENTRIES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_MAX,
+    UNANSWERED_MESSAGES_MAX,
 };
 
 const WRITE: &str = "insert into t default values";
@@ -276,6 +277,16 @@ fn a_full_queue_asks_the_server_for_its_answers() {
     }
     assert_eq!(*relay.phase(), Phase::Waiting);
     assert_eq!(relay.up.cleared(), message(frontend::FLUSH, b""));
+}
+
+#[test]
+fn an_idle_session_keeps_no_memory_of_its_last_batch() {
+    let mut world = world();
+    let batch = run(b"", &[]).repeat(10 * IDLE_QUEUE_ENTRIES_MAX);
+    offer(&mut world.relay, &[parse(b"", WRITE.as_bytes()), batch]);
+    assert!(world.relay.expected.capacity() > IDLE_QUEUE_ENTRIES_MAX);
+    assert_eq!(errors(&mut world, &[sync()]), "");
+    assert!(world.relay.expected.capacity() <= IDLE_QUEUE_ENTRIES_MAX);
 }
 
 #[test]
