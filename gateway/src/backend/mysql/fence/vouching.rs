@@ -53,17 +53,13 @@ impl Login<'_> {
         account: Option<&[u8]>,
     ) -> Result<Option<String>, CallError> {
         let connection = u64::from(self.connection);
-        if let Some(account) = account {
-            let sql = "call fence.vouch_for(?, ?, ?, ?)";
-            let parameters = (connection, account, self.scramble, self.certificate);
-            match lingering::repeat(|| admin.read(sql, parameters.into())).await {
-                // The fence of 0.10.0 lacks this procedure.
-                Err(CallError::NotInstalled { .. }) => {}
-                rows => return first(&rows?),
-            }
-        }
-        admin
-            .vouch(connection, self.scramble, self.certificate)
-            .await
+        let Some(account) = account else {
+            return admin
+                .vouch(connection, self.scramble, self.certificate)
+                .await;
+        };
+        let sql = "call fence.vouch_for(?, ?, ?, ?)";
+        let parameters = (connection, account, self.scramble, self.certificate);
+        first(&lingering::repeat(|| admin.read(sql, parameters.into())).await?)
     }
 }

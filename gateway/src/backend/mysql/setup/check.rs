@@ -18,8 +18,8 @@ use crate::net::topology::Call;
 use crate::net::upstream::CallError;
 use crate::telemetry::findings::{Finding, Severity};
 
-/// The oldest revision of [`VERSION`] that this gateway can serve on, which is that of 0.10.0.
-const REVISION_MIN: u32 = 4;
+/// The oldest revision of [`VERSION`] that this gateway can serve on, which is that of 0.11.0.
+const REVISION_MIN: u32 = 5;
 
 const FENCE_TABLES: [&str; 9] = [
     "added", "boot", "era", "floor", "guarded", "held", "hw", "listed", "session",
@@ -181,7 +181,7 @@ impl Checked {
 
     fn too_old(&mut self, found: &str) {
         let what = format!(
-            "this gateway needs the fence of 0.10.0 (version {VERSION}, revision {REVISION_MIN}) \
+            "this gateway needs the fence of 0.11.0 (version {VERSION}, revision {REVISION_MIN}) \
              or a later one, and {found}; {}",
             Finding::UPGRADE
         );
@@ -196,7 +196,7 @@ impl Checked {
         let Some(row) = rows.first() else {
             // In MySQL, every upgrade drops that procedure, and grants it again only at its end.
             // This one stays, and is missing from all revisions that are too old.
-            let sql = "call fence.look_at_many('', '[]')";
+            let sql = "call fence.vouch_for(0, '', '', '')";
             let is_recent = self.rows_if_installed(sql, ()).await?.is_some();
             match is_recent {
                 true => self.note("the fence does not report its revision", INSTALL),

@@ -9,7 +9,7 @@ pub(crate) const VERSION: u32 = 8;
 
 /// The revision within the fence's version. It rises with changes that earlier gateways need not
 /// notice: they stop checking the guards of a later version.
-pub(crate) const REVISION: u32 = 5;
+pub(crate) const REVISION: u32 = 6;
 
 /// The column types whose values have only one text form and so can be part of a lock name, as a
 /// regular expression for the server.

@@ -330,13 +330,6 @@ begin
 end
 //
 
--- Ends no connection. Gateways of 0.10.0 call this while a holder's statement waits.
-create or replace definer = fence_owner@localhost procedure fence.clear_way(
-    waiter bigint unsigned, gave_up boolean)
-  no sql sql security definer
-  select 0 as ended, null as holders
-//
-
 -- Removes a session's tickets. The call names the number of their admission, so that a late call
 -- cannot remove newer tickets. With skip, does not wait for the connection's open transaction.
 create or replace definer = fence_owner@localhost procedure fence.give_back(
@@ -431,8 +424,8 @@ begin
 end
 //
 
--- Like fence.vouch_for, for gateways of 0.10.0 and for connections that refuse to name their account.
--- Guesses the account from the name of the client's host.
+-- Like fence.vouch_for, for connections that refuse to name their account. Guesses the account from
+-- the name of the client's host.
 create or replace definer = fence_owner@localhost procedure fence.vouch(
     p bigint unsigned, scramble varbinary(64), certificate blob)
   reads sql data sql security definer

@@ -4,7 +4,8 @@
 -- connection is gone.
 
 -- A registration's sequence number carries its flags, so the procedures keep the parameters that
--- earlier gateways pass. Their numbers are below 3 * 2^61.
+-- released gateways pass. A number below 3 * 2^61 has no flags. Every gateway's registrations bind,
+-- but tests also make others, because those let a stale write reach the triggers.
 create or replace definer = fence_owner@localhost function fence.is_binding(p_number bigint)
   returns boolean deterministic no sql sql security definer
   return p_number >> 61 = 3 and p_number & 2 <> 0

@@ -7,8 +7,6 @@ grant execute on procedure fence.admit to {user}@'%'
 //
 grant execute on procedure fence.evict to {user}@'%'
 //
-grant execute on procedure fence.clear_way to {user}@'%'
-//
 grant execute on procedure fence.vouch to {user}@'%'
 //
 grant execute on procedure fence.vouch_for to {user}@'%'

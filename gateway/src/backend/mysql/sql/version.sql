@@ -5,6 +5,8 @@
 -- Drops the routines of earlier fences, after their callers have been replaced.
 drop procedure if exists fence.check_kept
 //
+drop procedure if exists fence.clear_way
+//
 drop procedure if exists fence.look_at_cascades
 //
 drop procedure if exists fence.raise_floor

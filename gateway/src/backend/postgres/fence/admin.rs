@@ -63,8 +63,8 @@ const PATH: &str = "-c search_path=pg_catalog,pg_temp";
 const ELSEWHERE: &str = "this session is on another server than the one that the gateway's own \
     connections reach; connect again";
 
-/// Returns a row if the fence has a working pin. The `install` of an earlier release leaves the pin
-/// in place, but lowers the revision.
+/// Returns a row if the fence has a working pin, and a revision that this gateway serves on. The
+/// `install` of an earlier release leaves the pin in place, but lowers the revision.
 pub(crate) const FIND_PIN: &str = "
     select from pg_proc p join pg_namespace n on n.oid = p.pronamespace, pg_namespace f
      where n.nspname = 'fence_api' and p.proname = 'pin' and f.nspname = 'fence'
@@ -75,7 +75,7 @@ pub(crate) const FIND_PIN: &str = "
              where c.relnamespace = f.oid and c.relname = 'epoch' and g.tgname = 'keep_pinned'
                and g.tgenabled in ('A', 'O'))
        and exists (select from pg_proc r where r.pronamespace = f.oid and r.proname = 'is_guarded'
-             and substring(r.prosrc from '-- revision ([0-9]{1,6})')::int >= 9)";
+             and substring(r.prosrc from '-- revision ([0-9]{1,6})')::int >= 10)";
 
 /// The server's description of a backend.
 #[derive(Clone, Copy, Debug)]

@@ -28,7 +28,7 @@ pub(crate) type Session = session::Session<Writer>;
 const FENCED_REGISTRATIONS_FROM: i64 = 1 << 62;
 
 const NO_PIN: &str = "the fence in this database is missing, damaged, or older than that of \
-                      release 0.10.0; run `gateway check`, and then `gateway install`";
+                      release 0.11.0; run `gateway check`, and then `gateway install`";
 
 /// A session's identity, and the state of its tickets in the fence.
 pub(crate) struct Writer {

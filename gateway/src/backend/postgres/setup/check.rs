@@ -21,8 +21,8 @@ use crate::net::topology::Call;
 use crate::net::upstream::{CallError, Target};
 use crate::telemetry::findings::{Finding, Severity};
 
-/// The oldest version and revision of the fence that this gateway serves: those of release 0.10.0.
-const OLDEST: (u32, u32) = (5, 9);
+/// The oldest version and revision of the fence that this gateway serves: those of release 0.11.0.
+const OLDEST: (u32, u32) = (5, 10);
 
 const INSTALL: &str = "run `gateway install`";
 
@@ -42,7 +42,7 @@ const FUNCTIONS: &str = "
        and not starts_with(p.proname, 'rows_') order by 1";
 
 /// The fence's internal SQL functions, which the gateway does not call.
-const INTERNAL: [&str; 20] = [
+const INTERNAL: [&str; 19] = [
     "carried",
     "covers",
     "guard",
@@ -53,8 +53,6 @@ const INTERNAL: [&str; 20] = [
     "lock_expression",
     "note",
     "put_trigger",
-    // Only the fence of release 0.10.0 has this one.
-    "raise_floor",
     "refuse",
     "require",
     "row_triggers",
@@ -144,8 +142,6 @@ pub(crate) struct Checked {
     sees_access: bool,
     /// A description of the installed fence, if its revision is later than this gateway's.
     later_revision: Option<String>,
-    /// Whether the installed fence is older than this gateway's.
-    is_older: bool,
 }
 
 pub(crate) type Outcome<T> = Result<T, CallError>;
@@ -160,7 +156,6 @@ impl Checked {
             has_new_tables: false,
             sees_access: false,
             later_revision: None,
-            is_older: false,
         }
     }
 
@@ -289,10 +284,9 @@ impl Checked {
         );
         let upgrade = "run `gateway install` with this gateway's program: the marks stay (each \
                        lock's highest token), so old holders remain shut out";
-        self.is_older = (version, revision) < (VERSION, REVISION);
         if (version, revision) < OLDEST {
             self.problem(format!("{differs}; {}", Finding::UPGRADE), upgrade);
-        } else if self.is_older {
+        } else if (version, revision) < (VERSION, REVISION) {
             self.harmless(differs, upgrade);
         } else if version > VERSION {
             self.harmless(differs, "upgrade this gateway");
@@ -356,11 +350,6 @@ impl Checked {
                  = \"observe\"",
                 "run `gateway install`, or set policy = \"require\"",
             ),
-            (Policy::Observe, true) if self.is_older => {
-                let what = "with policy = \"observe\", this older fence lets stale holders write";
-                self.findings
-                    .push(Finding::problem(what, INSTALL).only_for_tickets());
-            }
             _ => {}
         }
         Ok(())

@@ -36,7 +36,7 @@ pub(crate) const VERSION: u32 = 5;
 
 /// The revision within the fence's version. It rises with changes that earlier gateways can still
 /// work with.
-pub(crate) const REVISION: u32 = 10;
+pub(crate) const REVISION: u32 = 11;
 
 /// Begins the transaction of an installation or removal. Under READ COMMITTED, its checks see the
 /// result of a concurrent installation that it has waited for.

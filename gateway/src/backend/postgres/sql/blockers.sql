@@ -4,8 +4,8 @@
 -- stalls every backend of the server.
 
 -- Whether a registration fences its whole connection. Such registrations count from 2^62, because
--- adding a column would have to wait for all writers. The others come from gateways of release
--- 0.10.0, and only satisfy guard rules.
+-- adding a column would have to wait for all writers. The others only satisfy guard rules. No
+-- gateway makes them, but tests do, because they let a stale write reach the triggers.
 create or replace function fence.covers_connection(number bigint) returns boolean
 language sql immutable return number >= 1::bigint << 62;
 

@@ -486,9 +486,9 @@ language sql stable security definer set search_path = pg_catalog, fence, pg_tem
 $$;
 
 -- Earlier revisions had these functions. `gateway check` would stop each gateway whose role may not
--- call them. Their helpers name_key, announced_in_the_way and is_obstructed are left in place,
--- because an admission of revision 9 that is running now may still call those.
-drop function if exists fence.raise_floor, fence.is_overtaken;
+-- call them.
+drop function if exists fence.raise_floor, fence.is_overtaken, fence.is_obstructed,
+  fence.announced_in_the_way, fence.name_key;
 
 -- Returns the highest token that this fence has ever admitted.
 create or replace function fence.highest() returns bigint

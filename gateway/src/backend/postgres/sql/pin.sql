@@ -155,9 +155,8 @@ begin
   return pg_catalog.set_config('fence.scope', 'transaction', true) is not null;
 end $$;
 
--- Does nothing. The pin statement of release 0.10.0's gateways names this function.
-create or replace function fence_api.announce(passes text) returns boolean
-language sql return true;
+-- Earlier revisions had this function.
+drop function if exists fence_api.announce;
 
 -- The trigger that keeps a pinned pass from being deleted or truncated. It also binds the functions
 -- of an earlier release whose `install` has run again. fence.boot is empty while an era begins.
@@ -178,5 +177,4 @@ end $$;
 alter function fence_api.keep_pinned owner to fence_owner;
 revoke all on function fence_api.keep_pinned from public;
 alter function fence_api.pin owner to fence_owner;
-alter function fence_api.announce owner to fence_owner;
-grant execute on function fence_api.pin, fence_api.announce to public;
+grant execute on function fence_api.pin to public;

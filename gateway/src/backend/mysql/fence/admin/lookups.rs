@@ -97,7 +97,7 @@ fn identity(connection: u64, rows: &[Row]) -> Result<Option<Identity>, CallError
     // Older fences lack these columns, or have not granted the gateway's account their procedures.
     let (Ok(true), Ok(may_have_guards)) = (field(row, 7), field(row, 8)) else {
         return Err(CallError::Unsupported(format!(
-            "the gateway's account can use only a fence from before 0.10.0; {}",
+            "the gateway's account can use only a fence from before 0.11.0; {}",
             Finding::UPGRADE
         )));
     };
