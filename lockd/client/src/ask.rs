@@ -12,10 +12,6 @@ use crate::error::QueryError;
 use crate::handle::Session;
 use crate::handle::command::Command;
 
-/// Asks for a full page of holders. A leader of 0.10.0 takes the limit [`PAGE_ITEMS_MAX`] for a
-/// gateway's check of a login, and then cannot report that login as unused.
-const FULL_PAGE: u32 = u32::MAX;
-
 /// One page of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {
@@ -109,13 +105,13 @@ pub(crate) async fn who(
     cell: &impl Ask,
     lock: &LockName,
 ) -> Result<Option<LockDetail>, QueryError> {
-    let Some(mut detail) = who_page(cell, lock, (0, 0), FULL_PAGE).await? else {
+    let Some(mut detail) = who_page(cell, lock, (0, 0), PAGE_ITEMS_MAX).await? else {
         return Ok(None);
     };
     while detail.more_holders || detail.more_waiters {
         let seen = |seen: usize| u32::try_from(seen).unwrap_or(u32::MAX);
         let skip = (seen(detail.holders.len()), seen(detail.waiters.len()));
-        let Some(next) = who_page(cell, lock, skip, FULL_PAGE).await? else {
+        let Some(next) = who_page(cell, lock, skip, PAGE_ITEMS_MAX).await? else {
             break;
         };
         let before = detail.holders.len() + detail.waiters.len();

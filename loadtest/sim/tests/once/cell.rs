@@ -6,9 +6,9 @@ use lockd_core::state::command::Command;
 use lockd_core::state::{Effect, State};
 use lockd_protocol::client::runs::{Job, Run};
 use lockd_protocol::client::{
-    About, Acquire, ClientFrame, EndReason, Operation, Refusal, Wait, Want, Wants,
+    About, Acquire, ClientFrame, EndReason, Operation, Wait, Want, Wants,
 };
-use lockd_protocol::{LockName, Millis, Mode, NodeId, Nonce, Sequence, SessionId, Token};
+use lockd_protocol::{LockName, Millis, Mode, Nonce, Sequence, SessionId, Token};
 use lockd_session::Input;
 use paxos::Ballot;
 
@@ -35,18 +35,14 @@ pub(crate) fn acquire(wait: Wait) -> Operation {
 pub(crate) struct Cell {
     state: State,
     lease_ends: BTreeMap<SessionId, u64>,
-    unready_until: u64,
     pub(crate) down_until: u64,
     /// The last known form of every run that was ever on record.
     pub(crate) runs: BTreeMap<Token, Run>,
 }
 
 impl Cell {
-    pub(crate) fn new(unready_until: u64) -> Cell {
-        let mut cell = Cell {
-            unready_until,
-            ..Cell::default()
-        };
+    pub(crate) fn new() -> Cell {
+        let mut cell = Cell::default();
         cell.state.begin_leadership(Ballot::default());
         cell
     }
@@ -109,23 +105,11 @@ impl Cell {
                 acknowledged,
                 operation,
             } => {
-                let command = match operation {
-                    Operation::Job { .. } if now < self.unready_until => {
-                        let (outdated, silent) = (Vec::new(), vec![NodeId(3)]);
-                        let refusal = Refusal::NotUpgraded { outdated, silent };
-                        Command::Refuse {
-                            session,
-                            sequence,
-                            acknowledged,
-                            refusal,
-                        }
-                    }
-                    operation => Command::Request {
-                        session,
-                        sequence,
-                        acknowledged,
-                        operation,
-                    },
+                let command = Command::Request {
+                    session,
+                    sequence,
+                    acknowledged,
+                    operation,
                 };
                 let request = (session, sequence);
                 let reply = |effect| match effect {

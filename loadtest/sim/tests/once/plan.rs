@@ -95,8 +95,6 @@ pub(crate) struct Plan {
     pub(crate) failures_per_mille: u64,
     /// The probability that a deploy takes the lock around a tick.
     pub(crate) deploys_per_mille: u64,
-    /// The time until which the cell refuses its first record, because a node is away.
-    pub(crate) unready_until: u64,
 }
 
 impl Plan {
@@ -127,7 +125,6 @@ impl Plan {
             lateness: dice.pick(&[0, 100, tolerated.min().unwrap_or_default()]),
             faults_per_mille,
             failures_per_mille: if is_flaky { 500 } else { faults_per_mille },
-            unready_until: dice.pick(&[0, 0, 0, 10 * SECOND]),
             deploys_per_mille: dice.pick(&[0, 0, 300]),
         }
     }

@@ -63,7 +63,7 @@ impl World {
             now: 0,
             dice,
             queue: Queue::default(),
-            cell: Cell::new(plan.unready_until),
+            cell: Cell::new(),
             plan,
             processes: Vec::new(),
             links: Vec::new(),

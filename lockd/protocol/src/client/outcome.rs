@@ -279,12 +279,9 @@ pub enum Refusal {
         /// The version of lockd that the node runs.
         node: String,
     },
-    /// Not every member is known to be able to read the record of a run. Only a leader of 0.10.0
-    /// sends this.
-    #[error(
-        "the cell's first record of a run needs all nodes upgraded and running{}",
-        unready_text(.outdated, .silent)
-    )]
+    /// Not every member was known to be able to read the record of a run. No leader sends this any
+    /// more, but logs and snapshots of 0.10.0 and earlier may contain it.
+    #[error("an earlier release refused to record the run: try again")]
     NotUpgraded {
         /// The members that run an earlier release.
         outdated: Vec<NodeId>,
@@ -372,14 +369,6 @@ pub enum Quota {
         /// The limit that the node's configuration sets for this quota.
         limit: u64,
     },
-}
-
-fn unready_text(outdated: &[NodeId], silent: &[NodeId]) -> String {
-    let outdated = outdated.iter().map(|id| format!("; upgrade node {id}"));
-    let silent = silent
-        .iter()
-        .map(|id| format!("; start or replace node {id}"));
-    outdated.chain(silent).collect()
 }
 
 fn cycle_text(cycle: &[InCircle]) -> String {

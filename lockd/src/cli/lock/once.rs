@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime};
 
 use lockd_client::core::once::{ATTEMPTS_MAX, Action, Event, Fault, Once, Tick, Verdict, patience};
 use lockd_client::protocol::LockName;
+use lockd_client::protocol::client::Outcome;
 use lockd_client::protocol::client::runs::{Job, JobChange, LoginUse, Run, RunResult, Timestamp};
-use lockd_client::protocol::client::{Outcome, Refusal};
 use lockd_client::{
     AcquireError, Client, LockGuard, LostReason, Mode, QueryError, Time, Wait, now,
 };
@@ -353,12 +353,8 @@ impl Driver<'_> {
         let why = match outcome {
             None => return Ok(Event::NoAnswer),
             Some(Outcome::Recorded) => return Ok(Event::Done),
-            Some(Outcome::Refused(refusal)) => match &refusal {
-                // A leader of 0.10.0 records the cell's first run only while it hears all members.
-                Refusal::NotUpgraded { outdated, .. } if outdated.is_empty() => refusal.to_string(),
-                _ => return Err(Failure::new(exit::REFUSED, refusal)),
-            },
-            Some(_) => "the lock was lost before the run could be recorded".to_owned(),
+            Some(Outcome::Refused(refusal)) => return Err(Failure::new(exit::REFUSED, refusal)),
+            Some(_) => "the lock was lost before the run could be recorded",
         };
         self.obstacle = Some(Obstacle::Other(Failure::new(exit::UNREACHABLE, why)));
         Ok(Event::Declined)
