@@ -1,9 +1,10 @@
 //! Every bound of the protocol, as a named constant with its unit.
 
-/// The oldest version of the client protocol that nodes serve. Clients announce it over QUIC.
+/// The oldest version of the client protocol that nodes serve. Clients of 0.11.0 announce it over
+/// QUIC.
 pub const CLIENT_PROTOCOL_VERSION: u16 = 4;
 
-/// The newest version of the client protocol. Every node that listens on TCP speaks it.
+/// The newest version of the client protocol, which clients announce.
 pub const CLIENT_PROTOCOL_VERSION_MAX: u16 = 5;
 
 /// Version of the protocol between the nodes of a cell.

@@ -2,7 +2,7 @@
 //! connection.
 
 use lockd_protocol::client::{ClientFrame, NodeFrame};
-use lockd_protocol::limits::{CLIENT_PROTOCOL_VERSION, CLIENT_PROTOCOL_VERSION_MAX};
+use lockd_protocol::limits::CLIENT_PROTOCOL_VERSION_MAX;
 use lockd_protocol::{CellId, frame};
 
 use crate::dial_error::{DialError, classify_dismissal, classify_gone};
@@ -11,11 +11,7 @@ use crate::link::{Link, Received};
 /// Sends Hello and waits for Welcome. Only here does a TLS 1.3 client learn that the node refused
 /// its certificate, because the client's handshake ends before the node checks it.
 pub(super) async fn greet(link: &mut Link, cell: CellId) -> Result<(), DialError> {
-    // Only TCP needs the newest version of the protocol.
-    let version = match link.is_tcp() {
-        true => CLIENT_PROTOCOL_VERSION_MAX,
-        false => CLIENT_PROTOCOL_VERSION,
-    };
+    let version = CLIENT_PROTOCOL_VERSION_MAX;
     let mut hello = Vec::new();
     let frame = ClientFrame::Hello { version, cell };
     frame::encode(&frame, &mut hello).map_err(|e| DialError::Rejected(e.to_string()))?;

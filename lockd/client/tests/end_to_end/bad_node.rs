@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use lockd::init::{InitOptions, init};
 use lockd_client::protocol::client::NodeFrame;
-use lockd_client::protocol::limits::{CLIENT_ALPN, CLIENT_PROTOCOL_VERSION};
+use lockd_client::protocol::limits::{CLIENT_ALPN, CLIENT_PROTOCOL_VERSION_MAX};
 use lockd_client::protocol::{CellId, NodeId, SessionId, frame};
 use lockd_client::{Client, ClientConfig, ConnectError};
 use quinn::crypto::rustls::QuicServerConfig;
@@ -91,14 +91,18 @@ fn welcome(version: u16, cell: CellId) -> NodeFrame {
 
 #[tokio::test]
 async fn a_node_of_another_version_is_named() {
-    let says = |cell| frames(&[welcome(CLIENT_PROTOCOL_VERSION + 1, cell)]);
-    let error = connect_to_a_node_that_says(says).await;
-    assert!(matches!(error, ConnectError::Version { .. }), "{error}");
+    for version in [
+        CLIENT_PROTOCOL_VERSION_MAX - 1,
+        CLIENT_PROTOCOL_VERSION_MAX + 1,
+    ] {
+        let error = connect_to_a_node_that_says(|cell| frames(&[welcome(version, cell)])).await;
+        assert!(matches!(error, ConnectError::Version { .. }), "{error}");
+    }
 }
 
 #[tokio::test]
 async fn a_node_of_another_cell_is_named() {
-    let says = |_| frames(&[welcome(CLIENT_PROTOCOL_VERSION, CellId([9; 16]))]);
+    let says = |_| frames(&[welcome(CLIENT_PROTOCOL_VERSION_MAX, CellId([9; 16]))]);
     let error = connect_to_a_node_that_says(says).await;
     let theirs = CellId([9; 16]);
     assert!(
@@ -138,7 +142,7 @@ async fn a_node_that_never_says_a_word_is_unreachable() {
 async fn unsolicited_answers_open_no_session() {
     let says = |cell| {
         frames(&[
-            welcome(CLIENT_PROTOCOL_VERSION, cell),
+            welcome(CLIENT_PROTOCOL_VERSION_MAX, cell),
             NodeFrame::Opened {
                 nonce: lockd_client::protocol::Nonce(1),
                 result: Ok(SessionId(1)),
@@ -160,7 +164,7 @@ async fn unreachable_leader_is_reported_with_its_address() {
     let says = |cell| {
         let leader = leader.clone();
         frames(&[
-            welcome(CLIENT_PROTOCOL_VERSION, cell),
+            welcome(CLIENT_PROTOCOL_VERSION_MAX, cell),
             NodeFrame::Redirect { leader },
         ])
     };
@@ -181,7 +185,7 @@ async fn members_learned_in_an_election_are_dialled() {
         // The fake node sends the frames that a leader sends when a membership change ends its
         // epoch.
         let mut bytes = frames(&[
-            welcome(CLIENT_PROTOCOL_VERSION, cell),
+            welcome(CLIENT_PROTOCOL_VERSION_MAX, cell),
             NodeFrame::Redirect { leader: None },
             NodeFrame::Members {
                 epoch: 2,
@@ -199,7 +203,7 @@ async fn members_learned_in_an_election_are_dialled() {
 #[tokio::test]
 async fn garbage_after_the_welcome_does_not_hang_connect() {
     let says = |cell| {
-        let mut bytes = frames(&[welcome(CLIENT_PROTOCOL_VERSION, cell)]);
+        let mut bytes = frames(&[welcome(CLIENT_PROTOCOL_VERSION_MAX, cell)]);
         bytes.extend_from_slice(&[1, 0, 0, 0, 0xff]);
         bytes
     };

@@ -4,8 +4,13 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use lockd_client::ClientConfig;
+use lockd_protocol::client::{Answer, ClientFrame, NodeFrame, Query, Status};
+use lockd_protocol::limits::CLIENT_ALPN;
+
 use crate::cli_support::{Process, Said, once_reachable, released_lockd, wait_until};
 use crate::nodes::{Nodes, files};
+use crate::support::{Raw, dial};
 
 /// The TTL of the sessions, which outlasts the test.
 pub(super) const TTL: &str = "30m";
@@ -109,8 +114,7 @@ impl OldCell {
         if has_backup {
             // The backup has only the entries that have reached node 1.
             wait_until("node 1 has caught up", || {
-                let status = self.nodes.status(1);
-                status.is_some_and(|it| it.last_token.0 >= last_token)
+                self.status(1).last_token.0 >= last_token
             });
             self.succeed("backup --config cell/node-1/node.toml --cell cell --to backup");
         }
@@ -190,16 +194,42 @@ impl OldCell {
     /// Waits until each node has a snapshot with everything that was written so far.
     fn await_snapshots(&self) {
         let members = [1, 2, 4];
-        let applied = members.map(|node| self.nodes.applied(node));
+        let applied = members.map(|node| self.status(node).applied);
         let written = applied.into_iter().max().unwrap();
         assert!(written > 0);
         wait_until("all nodes have a new snapshot", || {
             self.take_token();
-            let snapshot = |node| self.nodes.status(node).map_or(0, |it| it.snapshot);
+            let snapshot = |node| self.status(node).snapshot;
             members.into_iter().all(|node| snapshot(node) >= written)
         });
         for node in members {
             assert!(!files::with_extension(&self.nodes.home(node), "snap").is_empty());
+        }
+    }
+
+    /// Asks a node for its status in version 4 of the protocol. The first releases refuse the
+    /// version of today's client.
+    fn status(&self, node: u64) -> Status {
+        let operator = &self.nodes.layout.operator;
+        let address = self.nodes.address(node).parse().unwrap();
+        let asking = async {
+            let connection = dial(operator.parent().unwrap(), CLIENT_ALPN, address).await;
+            let mut raw = Raw::open(connection.unwrap()).await;
+            raw.hello(ClientConfig::load(operator).unwrap().cell).await;
+            let (id, query, stale) = (1, Query::Status, true);
+            raw.say(&ClientFrame::Query { id, query, stale }).await;
+            loop {
+                if let NodeFrame::Answer { answer, .. } = raw.hear().await.expect("an answer") {
+                    return answer;
+                }
+            }
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        match runtime.unwrap().block_on(asking) {
+            Answer::Status(status) => status,
+            other => panic!("node {node} answers {other:?}"),
         }
     }
 
