@@ -132,7 +132,7 @@ struct Tally {
 pub enum Tickets {
     /// Start-up tickets at the first gateway.
     Startup,
-    /// Session tickets of a gateway of 0.10.0, which only the triggers enforce.
+    /// Registrations that do not bind their connection, which only the triggers enforce.
     Unbound(Unbound),
 }
 

@@ -266,9 +266,9 @@ impl MysqlBed {
         conn
     }
 
-    /// Gives a direct connection a registration that does not bind, as gateways of 0.10.0 do for a
-    /// session's tickets. The connection survives its successor, so only the triggers stop its
-    /// writes. The tickets must be sorted by lock.
+    /// Gives a direct connection a registration that does not bind, which no gateway makes. The
+    /// connection survives its successor, so only the triggers stop its writes. The tickets must be
+    /// sorted by lock.
     pub async fn register(&self, conn: &Conn, tickets: &[(&str, u64)]) {
         let locks: Vec<_> = tickets.iter().map(|it| self.lock(it.0)).collect();
         let tokens: Vec<_> = tickets.iter().map(|it| it.1.to_string()).collect();

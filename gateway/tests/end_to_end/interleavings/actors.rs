@@ -33,8 +33,8 @@ pub(super) struct Scene {
     pub(super) marks: Marks,
     /// Whether logins try a batch first. A gateway does so unless a batch has failed recently.
     pub(super) is_batched: bool,
-    /// Whether the old holder's registration binds its connection. Gateways of 0.10.0 also make
-    /// registrations that do not, which only the triggers of guarded tables enforce.
+    /// Whether the old holder's registration binds its connection. A gateway's always does. One
+    /// that does not lets a stale write reach the triggers of guarded tables.
     pub(super) old_binds: bool,
     /// Whether the old holder's gateway releases the login, rather than freezing.
     pub(super) old_releases: bool,

@@ -1,7 +1,7 @@
-//! Session tickets at a gateway of 0.10.0, which do not bind their connection. No successor ends
-//! such a session, so the triggers of guarded tables must refuse its stale writes.
+//! Registrations that do not bind their connection. No successor ends such a session, so the
+//! triggers of guarded tables must refuse its stale writes.
 //!
-//! The tests call the fence's functions as that gateway does. `upgrading.rs` runs its program.
+//! No gateway makes these registrations, so the tests call the fence's functions themselves.
 
 use tokio_postgres::Client;
 

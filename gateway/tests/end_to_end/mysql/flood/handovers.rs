@@ -26,8 +26,8 @@ const TOKENS_PER_LOCK: u64 = 6;
 enum Way {
     StartUp(SocketAddr),
     Transaction(SocketAddr),
-    /// A direct connection with a registration that does not bind, as gateways of 0.10.0 make them
-    /// in their batches.
+    /// A direct connection with a registration that does not bind, made in a batch. Only the
+    /// triggers stop its stale writes.
     Unbound,
 }
 
