@@ -12,9 +12,9 @@ use std::process::Command;
 use crate::{Failure, step};
 
 /// The commits of the releases, oldest first.
-pub(crate) const COMMITS: [&str; 11] = [
+pub(crate) const COMMITS: [&str; 12] = [
     "8254c1e", "a261fdc", "95df9fbf", "39728f5d", "3994a3c8", "447f93e3", "a9efdd46", "c24a1649",
-    "db466d07", "fe5bc6b4", "dfb7e097",
+    "db466d07", "fe5bc6b4", "dfb7e097", "8648b32b",
 ];
 
 /// The only release from which a rolling upgrade works.

@@ -26,7 +26,7 @@ pub(super) struct Raw {
     pub(super) admin_connections: Option<usize>,
     #[serde(default)]
     pub(super) eager: bool,
-    /// Has no effect. Gateways of 0.10.0 read it from the same file during a rolling upgrade.
+    /// Has no effect. Files may still have this key, and an unknown one stops the gateway.
     #[serde(default, rename = "fence_connections")]
     _fence_connections: bool,
     #[serde(default)]

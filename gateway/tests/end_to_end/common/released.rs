@@ -28,7 +28,8 @@ impl Program {
     }
 
     pub fn install(&self, config: &Path, admin_url: &str) {
-        let (code, said) = self.run(&["install", "--admin", admin_url], config);
+        let install = ["install", "--backups-prepared", "--admin", admin_url];
+        let (code, said) = self.run(&install, config);
         assert_eq!(code, Some(0), "{said}");
     }
 

@@ -84,12 +84,12 @@ impl Servers {
         Connection::open(&self.admin_url(server)).await.unwrap()
     }
 
-    /// Installs the fence of 0.10.0.
+    /// Installs the fence of 0.11.0.
     pub(super) async fn install_released(&self) {
         let statements = match self {
-            Servers::Postgres(_) => vec![include_str!("../released/postgres_0.10.0.sql")],
+            Servers::Postgres(_) => vec![include_str!("../released/postgres_0.11.0.sql")],
             Servers::Mysql(_) => {
-                let script = include_str!("../released/mysql_0.10.0.sql");
+                let script = include_str!("../released/mysql_0.11.0.sql");
                 let (_, body) = script.split_once("delimiter //\n").unwrap();
                 body.split_terminator("\n//\n").collect()
             }

@@ -9,7 +9,6 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::old_fences::{REVISION_4, run_released};
 use crate::common::in_time;
 use crate::common::mysql::{MysqlBed, require_mariadb, run_all};
 use crate::common::mysql_raw::packet;
@@ -65,6 +64,8 @@ async fn every_kind_of_account_gets_its_proof_mariadb_only() {
         "create user masked@'127.0.0.0/255.0.0.0' identified by 'secret'",
         "create user numbered@'127.0.%' identified by 'secret'",
         "create user twice@'127.0.0.1' identified by 'secret', twice@'%' identified by 'other'",
+        // This account may run no query, so its connection cannot name it.
+        "create user expired@'%' identified by 'secret' password expire",
         "install soname 'auth_ed25519'",
         &ed25519,
     ];
@@ -72,7 +73,7 @@ async fn every_kind_of_account_gets_its_proof_mariadb_only() {
     let gateway = bed.gateway().await;
     let sha1 = |bytes: &[u8]| digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
     let hash = sha1(sha1(PASSWORD).as_ref());
-    for user in ["anywhere", "masked", "numbered", "twice"] {
+    for user in ["anywhere", "masked", "numbered", "twice", "expired"] {
         assert!(
             is_proven(gateway.address, user, hash.as_ref()).await,
             "{user}"
@@ -80,9 +81,4 @@ async fn every_kind_of_account_gets_its_proof_mariadb_only() {
     }
     let key = BASE64_NOPAD.decode(PUBLIC_KEY.as_bytes()).unwrap();
     assert!(is_proven(gateway.address, "signer", &key).await);
-
-    // A gateway may be upgraded before its fence.
-    run_all(&mut bed.admin().await, &["drop procedure fence.vouch_for"]).await;
-    run_released(&bed, REVISION_4).await;
-    assert!(is_proven(gateway.address, "anywhere", hash.as_ref()).await);
 }

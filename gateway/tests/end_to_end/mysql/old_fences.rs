@@ -23,12 +23,13 @@ const VERSION_7: &str = include_str!("../released/mysql_0.5.0.sql");
 pub(super) const VERSION_8: &str = include_str!("../released/mysql_0.6.0.sql");
 pub(super) const REVISION_2: &str = include_str!("../released/mysql_0.7.0.sql");
 pub(super) const REVISION_3: &str = include_str!("../released/mysql_0.8.0.sql");
-pub(super) const REVISION_4: &str = include_str!("../released/mysql_0.10.0.sql");
+const REVISION_4: &str = include_str!("../released/mysql_0.10.0.sql");
+const REVISION_5: &str = include_str!("../released/mysql_0.11.0.sql");
 
 /// The sequence number of a binding registration.
 const BINDING: i64 = (3 << 61) + 2;
 
-const UPGRADE: &str = "upgrade through 0.10.0, or stop all gateways, run this release's `gateway \
+const UPGRADE: &str = "upgrade through 0.11.0, or stop all gateways, run this release's `gateway \
                        install`, and start the new programs";
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
@@ -128,12 +129,18 @@ async fn revision_4_of_version_8_is_upgraded_under_load() {
     upgrade_under_load(REVISION_4).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revision_5_of_version_8_is_upgraded_under_load() {
+    upgrade_under_load(REVISION_5).await;
+}
+
 #[tokio::test]
-async fn no_gateway_serves_on_a_fence_from_before_0_10_0() {
+async fn no_gateway_serves_on_a_fence_from_before_0_11_0() {
     let bed = MysqlBed::alone().await;
     let file = bed.settings().write(&bed.dir);
     let versions = [VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7];
-    for script in [&versions[..], &[VERSION_8, REVISION_2, REVISION_3]].concat() {
+    let revisions = [VERSION_8, REVISION_2, REVISION_3, REVISION_4];
+    for script in [&versions[..], &revisions].concat() {
         install_released(&bed, script).await;
         let release = script.lines().next().unwrap();
         let mut without_rules = bed.mysql();
@@ -163,13 +170,13 @@ async fn a_fence_without_binding_registrations_admits_no_ticket_between_two_chec
 }
 
 #[tokio::test]
-async fn a_holder_on_the_fence_of_0_10_0_outlasts_the_upgrade_and_a_rebuild() {
+async fn a_holder_on_the_fence_of_0_11_0_outlasts_the_upgrade_and_a_rebuild() {
     let bed = MysqlBed::alone().await;
-    install_released(&bed, REVISION_4).await;
+    install_released(&bed, REVISION_5).await;
     bed.begin_era().await;
     let findings = check(&bed.mysql()).await.unwrap();
     assert_only_notes(&findings);
-    assert!(findings.iter().any(|it| it.what.ends_with("revision 4")));
+    assert!(findings.iter().any(|it| it.what.ends_with("revision 5")));
     let gateway = bed.gateway_process();
     let mut app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let set = bed.present(&[("job", 5)]);
@@ -189,6 +196,19 @@ async fn an_upgrade_that_is_replacing_the_revisions_procedure_stops_no_gateway()
     let findings = check(&bed.mysql()).await.unwrap();
     assert_only_notes(&findings);
     assert!(findings.iter().any(|it| it.what.contains("its revision")));
+}
+
+#[tokio::test]
+async fn a_fence_of_0_10_0_that_hides_its_revision_is_still_too_old() {
+    let bed = MysqlBed::alone().await;
+    install_released(&bed, REVISION_4).await;
+    let drop = "drop procedure fence.look_at_revision";
+    run_all(&mut bed.admin().await, &[drop]).await;
+    let findings = check(&bed.mysql()).await.unwrap();
+    let stops = findings
+        .iter()
+        .any(|it| it.opens && it.what.contains(UPGRADE));
+    assert!(stops, "{findings:#?}");
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use tokio_postgres::Client;
 use crate::common::{Bed, start_server, start_server_with, until};
 use crate::postgres::administration::{RELEASED, Released};
 use crate::postgres::installing::bare_bed;
-use crate::postgres::old_fences::{OLDEST_SERVED, install_released};
+use crate::postgres::old_fences::{OLDEST_SERVED, REVISION_9, install_released};
 use crate::postgres::schema::{
     assert_no_problem, code, installed, parsed, rule, run, settings_with, try_install, with_rules,
 };
@@ -259,17 +259,15 @@ async fn an_admin_url_of_another_place_stops_both_commands() {
     }
 }
 
-/// Upgrades a released fence while its gateway admits holders, and while holders write.
+/// Upgrades a released fence while holders write. If a rolling upgrade works from that fence, its
+/// gateway also admits holders meanwhile.
 async fn upgrade_under_load(released: &str, revision: u32) {
     let bed = bare_bed().await;
     let config = parsed(&bed, &install_released(&bed, released).await);
     let rules = rule("orders", "orders/%") + &rule("stock", "stock/{id}");
     let found = check(&config).await.unwrap();
-    let way = if revision < 9 {
-        "; upgrade through"
-    } else {
-        ""
-    };
+    let is_rolling = released == OLDEST_SERVED;
+    let way = if is_rolling { "" } else { "; upgrade through" };
     let differs = format!(", revision {revision}{way}");
     assert!(
         found.iter().any(|it| it.what.contains(&differs)),
@@ -291,7 +289,7 @@ async fn upgrade_under_load(released: &str, revision: u32) {
     };
     let holders = async {
         let (holder, mut token) = (bed.bypass().await, 5);
-        while !done.get() {
+        while is_rolling && !done.get() {
             token += 1;
             gateway.admit_to("orders/2", &holder, token).await;
             run(&holder, "update orders set n = n + 1 where id = 2").await;
@@ -346,5 +344,10 @@ async fn the_fence_of_version_8_is_upgraded_under_load() {
 
 #[tokio::test]
 async fn the_fence_of_0_10_0_is_upgraded_under_load() {
-    upgrade_under_load(OLDEST_SERVED, 9).await;
+    upgrade_under_load(REVISION_9, 9).await;
+}
+
+#[tokio::test]
+async fn the_fence_of_0_11_0_is_upgraded_under_load() {
+    upgrade_under_load(OLDEST_SERVED, 10).await;
 }

@@ -100,12 +100,16 @@ async fn the_databases_list_of_refusals_alone_is_called_incomplete() {
 }
 
 #[tokio::test]
-async fn no_gateway_serves_on_an_older_fence_that_observes() {
+async fn a_fence_that_observes_is_served_from_the_revision_of_0_11_0() {
     let (bed, config) = observed().await;
     let is_open = async || check(&config).await.unwrap().iter().any(|it| it.opens);
     assert!(!is_open().await);
-    let older = "update pg_proc set prosrc = regexp_replace(prosrc, '-- revision \\d+', \
-                 '-- revision 9') where proname = 'is_guarded'";
-    bed.sql(older).await;
-    assert!(is_open().await);
+    for (revision, is_too_old) in [(10, false), (9, true)] {
+        let older = format!(
+            "update pg_proc set prosrc = regexp_replace(prosrc, '-- revision \\d+', \
+             '-- revision {revision}') where proname = 'is_guarded'"
+        );
+        bed.sql(&older).await;
+        assert_eq!(is_open().await, is_too_old, "revision {revision}");
+    }
 }

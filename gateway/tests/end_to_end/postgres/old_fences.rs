@@ -8,13 +8,16 @@ use super::installing::bare_bed;
 use crate::common::{
     Fixture, GatewayConfig, PATIENCE, attempt, connect, refused, start_gateway, under,
 };
-use crate::postgres::schema::run;
+use crate::postgres::schema::{installed, run};
 
-/// The install script of 0.10.0, whose fence is the oldest that a gateway serves on.
-pub(super) const OLDEST_SERVED: &str = include_str!("../released/postgres_0.10.0.sql");
+/// The install script of 0.11.0, whose fence is the oldest that a gateway serves on.
+pub(super) const OLDEST_SERVED: &str = include_str!("../released/postgres_0.11.0.sql");
+
+/// The install script of 0.10.0.
+pub(super) const REVISION_9: &str = include_str!("../released/postgres_0.10.0.sql");
 
 /// The install scripts of the releases, oldest first.
-pub(super) const RELEASED: [&str; 8] = [
+pub(super) const RELEASED: [&str; 9] = [
     include_str!("../released/postgres_0.1.0.sql"),
     include_str!("../released/postgres_0.2.0.sql"),
     include_str!("../released/postgres_0.2.0_late.sql"),
@@ -22,6 +25,7 @@ pub(super) const RELEASED: [&str; 8] = [
     include_str!("../released/postgres_0.4.0.sql"),
     include_str!("../released/postgres_0.5.0.sql"),
     include_str!("../released/postgres_0.6.0.sql"),
+    REVISION_9,
     OLDEST_SERVED,
 ];
 
@@ -39,7 +43,7 @@ pub(super) async fn install_released(bed: &Fixture, script: &str) -> GatewayConf
 }
 
 #[tokio::test]
-async fn no_gateway_serves_on_a_fence_before_0_10_0_and_the_error_names_the_way() {
+async fn no_gateway_serves_on_a_fence_before_0_11_0_and_the_error_names_the_way() {
     let bed = bare_bed().await;
     for (number, script) in RELEASED[..RELEASED.len() - 1].iter().enumerate() {
         let with_rules = install_released(&bed, script).await;
@@ -56,7 +60,7 @@ async fn no_gateway_serves_on_a_fence_before_0_10_0_and_the_error_names_the_way(
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "release {number}: {said}");
         assert!(
-            said.contains("0.10.0") && said.contains("gateway install"),
+            said.contains("0.11.0") && said.contains("gateway install"),
             "{said}"
         );
 
@@ -79,7 +83,7 @@ async fn no_gateway_serves_on_a_fence_before_0_10_0_and_the_error_names_the_way(
 }
 
 #[tokio::test]
-async fn a_gateway_serves_on_the_fence_of_0_10_0() {
+async fn a_gateway_serves_on_the_fence_of_0_11_0() {
     let bed = bare_bed().await;
     let settings = install_released(&bed, OLDEST_SERVED).await;
     let gateway = start_gateway(&settings.write(&bed.dir));
@@ -94,4 +98,23 @@ async fn a_gateway_serves_on_the_fence_of_0_10_0() {
         "FN001"
     );
     assert_eq!(bed.value("orders").await, "new");
+}
+
+#[tokio::test]
+async fn an_upgrade_drops_the_functions_that_a_new_fence_lacks() {
+    // The query leaves out the trigger functions of guard rules.
+    let functions = "select oid::regproc::text from pg_proc
+        where pronamespace in ('fence'::regnamespace, 'fence_api'::regnamespace)
+          and proname !~ '^rows_[0-9a-f]{32}$' order by 1";
+    let bed = bare_bed().await;
+    installed(&bed, "").await;
+    let of_new_fence = bed.sql(functions).await;
+    bed.uninstall_fence().await;
+    // An upgrade to 0.11.0 leaves functions that a first installation of that release lacks.
+    bed.sql(REVISION_9).await;
+    bed.sql(OLDEST_SERVED).await;
+    bed.sql("select fence.unguard('public.orders'), fence.unguard('public.stock')")
+        .await;
+    installed(&bed, "").await;
+    assert_eq!(bed.sql(functions).await, of_new_fence);
 }

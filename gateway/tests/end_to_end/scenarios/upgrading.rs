@@ -1,5 +1,5 @@
-//! Passes a lock between gateways of 0.10.0 and current ones in front of one database, also while
-//! either program installs its fence.
+//! Passes a lock between gateways of the previous release and current ones in front of one
+//! database, also while either program installs its fence.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,8 @@ pub(crate) enum Form {
     StartUp,
     /// PostgreSQL's `set_config` for one transaction.
     SetConfig,
-    /// A `SET` for one transaction. In PostgreSQL, the pin of 0.10.0 then names
-    /// `fence_api.announce`.
+    /// A `SET` for one transaction.
     Transaction,
-    /// A `SET` for the session, which only the released gateway accepts.
-    Session,
 }
 
 /// A way to work under the lock.
@@ -30,8 +27,6 @@ pub(crate) enum Form {
 pub(crate) struct Way {
     pub(crate) gateway: SocketAddr,
     pub(crate) form: Form,
-    /// Whether the holder also writes a table without a guard, which its ticket must then fence.
-    pub(crate) binds: bool,
 }
 
 struct Holder {
@@ -148,25 +143,18 @@ impl Rollout {
             Form::StartUp => Connection::open_under(&bed.url("app", way.gateway), &ticket).await,
             _ => bed.log_in("app", way.gateway).await,
         };
-        let mut connection = connection.unwrap();
+        let connection = connection.unwrap();
         let write = |table| {
             let is_stale = format!("case when hi > {token} then 1 else 0 end");
             format!("update {table} set bad = bad + {is_stale}, hi = greatest(hi, {token})")
         };
-        let mut work = Vec::from_iter(way.binds.then(|| write("free")));
-        work.push(write("orders"));
+        // The first table has no guard, so only the holder's ticket fences it.
+        let mut work = vec![write("free"), write("orders")];
         let present = match way.form {
             Form::SetConfig => Some(format!(
                 "select set_config('fence.ticket', '{ticket}', true)"
             )),
             Form::Transaction => Some(bed.kind.present(&ticket)),
-            Form::Session => {
-                let variable = bed.kind.choose("fence.ticket", "@fence_ticket");
-                connection
-                    .run(&format!("set {variable} = '{ticket}'"))
-                    .await;
-                None
-            }
             Form::Login | Form::StartUp => None,
         };
         if let Some(present) = present {

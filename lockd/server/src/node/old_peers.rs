@@ -20,7 +20,7 @@ pub(super) fn refuse(connection: &Connection, peer: NodeId) -> Option<String> {
     }
     let reason = format!(
         "node {peer} runs lockd 0.8.0 or earlier, which cannot share a cell with releases after \
-         0.10.0: upgrade through 0.10.0, or stop everything and start the new programs \
+         0.10.0: upgrade through 0.10.0 and 0.11.0, or stop everything and start the new programs \
          (docs/operate/versions.md)"
     );
     connection.close(CLOSE_TOO_OLD, reason.as_bytes());

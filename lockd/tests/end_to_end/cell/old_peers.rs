@@ -15,7 +15,7 @@ use crate::support::dial;
 
 /// The advice that both sides of a refused connection get.
 pub(super) const WAY: &str =
-    "upgrade through 0.10.0, or stop everything and start the new programs";
+    "upgrade through 0.10.0 and 0.11.0, or stop everything and start the new programs";
 
 /// Starts node 1 alone, and returns its address.
 fn start_first(nodes: &mut Nodes) -> SocketAddr {

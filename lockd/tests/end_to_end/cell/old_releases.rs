@@ -42,7 +42,7 @@ fn open_and_restore(store: Store) {
     }
 }
 
-/// Nodes of 0.9.0 speak the protocol of 0.10.0, so today's node cannot tell the two apart.
+/// Nodes speak today's protocol since 0.9.0, so today's node cannot tell those releases apart.
 #[test]
 #[ignore = "needs a release in LOCKD_RELEASED: `cargo xtask long old-releases` builds it"]
 fn peers_before_0_9_0_are_refused_with_advice_and_later_ones_are_joined() {

@@ -61,10 +61,6 @@ fn a_release_reads_refusals_for_bytes_as_a_client_and_in_its_log() {
     const QUOTA: &str = "\n[quota]\nbytes_per_cell = 524288\n";
     let released = released_lockd();
     let mut nodes = Nodes::made_by(&released, &[]);
-    // A node refuses initial data that an earlier release has made but never started.
-    (1..=3).for_each(|node| nodes.start_as(&released, node));
-    (1..=3).for_each(|node| nodes.wait_for_first_start(node));
-    nodes.kill_all();
     nodes.snapshot_after(1, 4);
     for node in 1..=3 {
         edit_config(&nodes.home(node).join("node.toml"), |text| text + QUOTA).unwrap();

@@ -39,8 +39,8 @@ pub(crate) fn target(config: &RedisConfig) -> Result<Target, TlsError> {
         .with_identity(config.identity.as_ref())
 }
 
-/// The name of the gateway's own connections in `CLIENT LIST`. Release 0.10.0 treats a connection
-/// without the number, or with a lower one, as that of an outdated gateway.
+/// The name of the gateway's own connections in `CLIENT LIST`. `gateway uninstall` finds running
+/// gateways by it, also those of the previous release.
 pub(crate) const CONNECTION_NAME: &str = "lockd-gateway-3";
 
 /// One of the gateway's own connections to Redis, already logged in.

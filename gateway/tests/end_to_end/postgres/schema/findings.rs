@@ -23,8 +23,8 @@ const BY_SQL: &[(Class, &str, &str, &str)] = &[
     (Stops, "functions of the fence are missing",
         "drop schema fence cascade; create schema fence authorization fence_owner;
          comment on schema fence is 'lockd fence, version 6'", ""),
-    (Stops, "revision 8",
-        "create function fence.is_guarded() returns int language sql as 'select 1 -- revision 8';
+    (Stops, "revision 9",
+        "create function fence.is_guarded() returns int language sql as 'select 1 -- revision 9';
          drop function fence.is_guarded(oid, text, text)", "drop function fence.is_guarded()"),
     (Stops, "may not call", "revoke all on function fence.admit from fence_gateway", ""),
     (Stops, "everybody may call", "grant execute on function fence.seed to public", ""),
@@ -155,10 +155,10 @@ async fn each_finding_stops_the_service_or_is_harmless() {
     assert_found(&changed, Harmless, "the pooler cannot be reached").await;
     assert_found(&changed, Note, "through a pooler").await;
 
-    // Release 0.10.0 has revision 9.
+    // Release 0.11.0 has revision 10.
     let config = with_rules(&bed, &rules);
-    mutate(&bed, "is_guarded", "-- revision", "-- revision 9, not").await;
-    assert_found(&config, Harmless, "revision 9").await;
+    mutate(&bed, "is_guarded", "-- revision", "-- revision 10, not").await;
+    assert_found(&config, Harmless, "revision 10").await;
     bed.sql("comment on schema fence is 'lockd fence, version 4'")
         .await;
     assert_found(&config, Stops, "version 4").await;
