@@ -2,6 +2,7 @@
 //!
 //! Only the acceptor writes durable state. It decides nothing about roles and knows no clock.
 
+mod held;
 mod restore;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,9 @@ pub(crate) struct Acceptor {
     /// Whether the log has only grown since this process promised `promised`. The parts of a fetch
     /// then all come from one log.
     is_as_promised: bool,
+    /// A slot whose decided entry differed from the log's. No entry up to there is skipped in a
+    /// catch-up, because the first difference may be anywhere before it.
+    contradicted: Slot,
     /// The newest durable snapshot.
     snapshot: Option<SnapshotMeta>,
     /// The first slot still in the log; earlier entries are only in the snapshot.
@@ -77,6 +81,7 @@ impl Acceptor {
             log,
             claimed: recovered.claimed,
             is_as_promised: false,
+            contradicted: Slot::NONE,
             snapshot: recovered.snapshot,
             keep_from: recovered.first,
             news: News::default(),
@@ -230,8 +235,11 @@ impl Acceptor {
         self.durable.numbers_changed();
     }
 
-    /// Adds decided entries, as far as they continue the decided log.
+    /// Adds decided entries, as far as they continue the decided log or a run that it holds.
     pub(crate) fn learn(&mut self, entries: Vec<Entry>) {
+        if let Some(first) = entries.first() {
+            self.decide_held(first);
+        }
         for entry in entries {
             let next = entry.slot == self.log.decided().next();
             if next && self.stopped.is_none() && self.has_room_to_learn() {

@@ -254,7 +254,7 @@ impl Candidate {
         if decided < best.decided {
             let durable = core.acceptor.durable().clean_end().min(decided);
             let learn = Learn {
-                first: decided.next(),
+                first: core.acceptor.first_to_learn(best.decided),
                 last: best.decided,
                 durable,
             };

@@ -29,6 +29,9 @@ pub(crate) struct Learning {
     overdue: BTreeMap<NodeId, Time>,
     /// The peer to ask for missing entries next, if one has announced that it has them.
     helper: Option<NodeId>,
+    /// The last slot of this log that a peer has reported as decided, if undecided entries precede
+    /// it. A request may skip those entries: see `acceptor/held.rs`.
+    held: Option<Slot>,
     /// When this non-voting node last switched to another peer for fetching the log.
     turned_at: Time,
     /// The peer that last failed to supply missing entries. Other peers are asked in its place.
@@ -87,6 +90,7 @@ impl Learning {
             asked: None,
             overdue: BTreeMap::new(),
             helper: None,
+            held: None,
             turned_at: now,
             unhelpful: None,
             broken_off: None,
@@ -96,6 +100,14 @@ impl Learning {
             damaged: BTreeSet::new(),
             unknown: (Slot::NONE, BTreeSet::new()),
             reread_at: end,
+        }
+    }
+
+    /// Handles a report that `from` has decided up to `decided`.
+    pub(crate) fn on_behind(&mut self, core: &mut Core, from: NodeId, decided: Slot) {
+        if decided > core.acceptor.log().decided() {
+            self.note_held(core, decided);
+            self.offered(core, from);
         }
     }
 
@@ -163,8 +175,11 @@ impl Learning {
         core.apply_decided();
         let decided = core.acceptor.log().decided();
         let more = learned.decided > decided;
+        self.note_held(core, learned.decided);
+        // The peer is not at fault if the request skipped too many entries.
+        let skipped_too_many = self.first_to_learn(core) < asked.first;
         // Avoid a peer that cannot send the entries it knows of; stop asking one that is not ahead.
-        let useful = decided > before || repaired;
+        let useful = decided > before || repaired || skipped_too_many;
         let more = more || self.next_damaged(core).is_some();
         self.unhelpful = (more && !useful).then(|| Mark::new(core, from));
         self.helper = (more && useful).then_some(from);
@@ -385,6 +400,16 @@ impl Learning {
         Some((first, last.unwrap_or(first)))
     }
 
+    fn note_held(&mut self, core: &Core, decided: Slot) {
+        let log = core.acceptor.log();
+        self.held = Some(decided.min(log.end())).filter(|held| *held > log.decided().next());
+    }
+
+    fn first_to_learn(&self, core: &Core) -> Slot {
+        let held = self.held.unwrap_or(Slot::NONE);
+        core.acceptor.first_to_learn(held)
+    }
+
     fn ask_for_more(&mut self, core: &mut Core) {
         self.next_question = core.now.plus_micros(core.timing.heartbeat_micros);
         if core.acceptor.is_stopping() || !core.acceptor.has_room_to_learn() {
@@ -395,7 +420,7 @@ impl Learning {
         };
         let decided = core.acceptor.log().decided();
         // Request damaged entries before new ones, because there are few of them.
-        let next = decided.next();
+        let next = self.first_to_learn(core);
         let (first, last) = match self.next_damaged(core) {
             Some(range) => range,
             None => (next, Slot(next.0.saturating_add(OPEN_SLOTS_MAX))),
@@ -452,7 +477,7 @@ impl std::hash::Hash for Learning {
         let asked = self.asked.map(|asked| (asked.node, asked.first));
         let unhelpful = self.unhelpful.as_ref().map(|mark| mark.against);
         let broken_off = self.broken_off.as_ref().map(|mark| &mark.against);
-        (asked, self.helper, unhelpful, broken_off).hash(state);
+        (asked, self.helper, self.held, unhelpful, broken_off).hash(state);
         (&self.transfer, &self.damaged, &self.unknown, self.reread_at).hash(state);
     }
 }

@@ -338,11 +338,7 @@ impl Replica {
         let core = &mut self.core;
         match message.body {
             Body::Prepare(prepare) => self.on_prepare(from, prepare),
-            Body::Behind(behind) => {
-                if behind.decided > core.acceptor.log().decided() {
-                    self.learning.offered(core, from);
-                }
-            }
+            Body::Behind(behind) => self.learning.on_behind(core, from, behind.decided),
             Body::Learn(learn) => serve::on_learn(core, from, message.epoch, learn),
             Body::Learned(learned) => {
                 self.step_down_if_contradicted(&learned.entries);

@@ -121,6 +121,35 @@ fn prepare_waits_until_own_promise_is_durable() {
 }
 
 #[test]
+fn candidate_does_not_learn_entries_that_it_holds() {
+    let mut it = Campaign::begin(recovered(commands(1..=3000, 1), 1));
+    assert!(!it.promised(2, promise(1, 3001, 3001)));
+    let learn = Learn {
+        first: Slot(3000),
+        last: Slot(3001),
+        durable: Slot::NONE,
+    };
+    assert_eq!(it.sent(), [(2, Body::Learn(learn))]);
+    assert!(it.learned(2, learned(3000..=3001, 1)));
+    assert_eq!(it.core.acceptor.log().decided(), Slot(3001));
+}
+
+#[test]
+fn candidate_learns_a_contradicted_run_from_its_start() {
+    let mut it = Campaign::begin(recovered(commands(1..=3000, 1), 1));
+    assert!(!it.promised(2, promise(2, 3000, 3000)));
+    assert!(!it.learned(2, learned(3000..=3000, 2)));
+    it.sent();
+    assert!(it.tick_after(timing().heartbeat_micros));
+    let learn = Learn {
+        first: Slot(1),
+        last: Slot(3000),
+        durable: Slot::NONE,
+    };
+    assert!(it.sent().contains(&(2, Body::Learn(learn))));
+}
+
+#[test]
 fn promise_counts_only_for_its_own_campaign() {
     let mut it = Campaign::begin(recovered(Vec::new(), 1));
     let other = Promise {

@@ -1,5 +1,7 @@
 //! Unit tests of catch-up: the choice of peer, the requests, and the handling of answers.
 
+mod held;
+
 use super::*;
 use crate::interface::Output;
 use crate::membership::Membership;

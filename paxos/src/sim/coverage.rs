@@ -127,6 +127,12 @@ impl Coverage {
         self.branches[branch as usize] += 1;
     }
 
+    /// Returns how often the simulation checked this invariant.
+    #[must_use]
+    pub fn checked(&self, check: Check) -> u64 {
+        self.checks[check as usize]
+    }
+
     /// Returns how often the simulation took this branch of the protocol.
     #[must_use]
     pub fn taken(&self, branch: Branch) -> u64 {

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use paxos::Planted;
-use paxos::sim::{Failure, Options, Report, run, run_quietly};
+use paxos::sim::{Branch, Check, Failure, Options, Report, run, run_quietly};
 
 /// The number of simulator seeds in an ordinary test run. The long run is `cargo xtask seeds
 /// --count N`.
@@ -50,6 +50,15 @@ fn cells_of_one_and_two_nodes_grow_and_recover() {
             panic!("\n{failure}");
         }
     }
+}
+
+/// A whole window is decided at once, and all nodes restart before two followers have stored that.
+/// With a round trip of 2 s, fetching the window again would leave the cell idle for 28 s.
+#[test]
+fn slow_cell_recovers_from_a_restart_with_a_full_window() {
+    let report = run(Options::seed(8_301_922)).unwrap_or_else(|failure| panic!("\n{failure}"));
+    assert!(report.coverage.taken(Branch::WindowFull) > 0);
+    assert!(report.coverage.checked(Check::SlowCell) > 0);
 }
 
 #[test]
