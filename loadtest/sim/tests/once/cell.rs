@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use lockd_core::state::command::Command;
 use lockd_core::state::{Effect, State};
-use lockd_protocol::client::runs::{Job, Run};
+use lockd_protocol::client::runs::{Job, JobChange, Run};
 use lockd_protocol::client::{
     About, Acquire, ClientFrame, EndReason, Operation, Wait, Want, Wants,
 };
@@ -35,14 +35,18 @@ pub(crate) fn acquire(wait: Wait) -> Operation {
 pub(crate) struct Cell {
     state: State,
     lease_ends: BTreeMap<SessionId, u64>,
+    declines_until: u64,
     pub(crate) down_until: u64,
     /// The last known form of every run that was ever on record.
     pub(crate) runs: BTreeMap<Token, Run>,
 }
 
 impl Cell {
-    pub(crate) fn new() -> Cell {
-        let mut cell = Cell::default();
+    pub(crate) fn new(declines_until: u64) -> Cell {
+        let mut cell = Cell {
+            declines_until,
+            ..Cell::default()
+        };
         cell.state.begin_leadership(Ballot::default());
         cell
     }
@@ -103,8 +107,15 @@ impl Cell {
                 session,
                 sequence,
                 acknowledged,
-                operation,
+                mut operation,
             } => {
+                if now < self.declines_until
+                    && let Operation::Job { change, .. } = &mut operation
+                    && let JobChange::Start { token, .. } = &mut **change
+                {
+                    // No grant has this token, so the state answers as it does after a loss.
+                    *token = Token(u64::MAX);
+                }
                 let command = Command::Request {
                     session,
                     sequence,

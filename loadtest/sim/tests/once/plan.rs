@@ -95,6 +95,8 @@ pub(crate) struct Plan {
     pub(crate) failures_per_mille: u64,
     /// The probability that a deploy takes the lock around a tick.
     pub(crate) deploys_per_mille: u64,
+    /// The time until which the cell declines to record a start, as if the lock had been lost.
+    pub(crate) declines_until: u64,
 }
 
 impl Plan {
@@ -125,6 +127,7 @@ impl Plan {
             lateness: dice.pick(&[0, 100, tolerated.min().unwrap_or_default()]),
             faults_per_mille,
             failures_per_mille: if is_flaky { 500 } else { faults_per_mille },
+            declines_until: dice.pick(&[0, 0, 0, 10 * SECOND]),
             deploys_per_mille: dice.pick(&[0, 0, 300]),
         }
     }

@@ -63,7 +63,7 @@ impl World {
             now: 0,
             dice,
             queue: Queue::default(),
-            cell: Cell::new(),
+            cell: Cell::new(plan.declines_until),
             plan,
             processes: Vec::new(),
             links: Vec::new(),
