@@ -91,7 +91,7 @@ pub struct Config {
     /// The pause between two cleanups of the fence's old marks, or `None` to keep all marks.
     pub sweep_interval: Option<Duration>,
     /// Whether another PostgreSQL or MariaDB server can replace the primary. `None` infers that
-    /// from the number of configured addresses.
+    /// from the number of configured addresses, and from whether the server has had a replica.
     pub failover: Option<bool>,
     /// Certificate for clients, if they are to be served over TLS.
     pub tls: Option<TlsFiles>,

@@ -482,10 +482,7 @@ impl<S: Backend> Gateway<S> {
         tickets: &[VerifiedTicket],
     ) -> Result<(Term, Arc<Failback>), Unconfirmed> {
         let (primary_probe, patience) = (&self.primary.primary_probe, self.admission_timeout);
-        let term = match primary_probe.is_required() {
-            true => timeout(patience, primary_probe.wait_for_term()).await,
-            false => Ok(Term::default()),
-        };
+        let term = timeout(patience, primary_probe.wait_for_term()).await;
         let term = term.map_err(|_| Unconfirmed::SilentServer(primary_probe.why_no_term()))?;
         let failback = {
             let mut current = self.failback.lock().unwrap_or_else(PoisonError::into_inner);

@@ -8,6 +8,7 @@ use crate::backend::mysql;
 use crate::backend::postgres::{self, sql::Options};
 use crate::backend::redis;
 use crate::config::{Config, Policy, PostgresConfig, Upstream};
+use crate::net::topology;
 use crate::process::server_certificates::require_verified;
 use crate::rules::TableRule;
 use crate::telemetry::advice;
@@ -27,6 +28,13 @@ pub(super) fn run(
     }
     let upstream = config.upstream.clone();
     let note_other_cells = || print_other_cells(&config, admin);
+    let note_failover = |is_upgrade: bool| -> Result<(), Failure> {
+        if is_upgrade {
+            let note = runtime()?.block_on(topology::upgrade_note(&config));
+            print_findings(note.as_slice());
+        }
+        Ok(())
+    };
     admin_url::require_configured(admin, &upstream)?;
     match upstream {
         Upstream::Postgres(config) if print => {
@@ -35,10 +43,12 @@ pub(super) fn run(
         Upstream::Postgres(config) => {
             let announced = runtime()?.block_on(postgres::check::before_install(&config, admin))?;
             print_findings(&announced);
+            let is_old = runtime()?.block_on(postgres::survey::ignores_replicas(&config, admin))?;
             let mut notes = into_postgres(&config, admin, options)?;
             notes.retain(|note| !announced.contains(note));
             print_findings(&notes);
             note_other_cells()?;
+            note_failover(is_old)?;
             match config.policy {
                 Policy::Require => print_installed(&config.guards),
                 Policy::Observe => output::say(format_args!(
@@ -50,9 +60,11 @@ pub(super) fn run(
         Upstream::Mysql(config) if print => output::print(&mysql::install::sql(&config))?,
         Upstream::Mysql(config) => {
             print_findings(&runtime()?.block_on(mysql::survey::before_install(&config, admin))?);
+            let is_old = runtime()?.block_on(mysql::survey::ignores_replicas(&config, admin))?;
             let notes = runtime()?.block_on(mysql::install::install(&config, admin))?;
             print_findings(&notes);
             note_other_cells()?;
+            note_failover(is_old)?;
             print_installed(&config.guards);
         }
         Upstream::Redis(config) if print => output::print(&redis::install::text(&config))?,

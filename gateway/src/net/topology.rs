@@ -5,26 +5,30 @@
 //! and the process builds a gateway for that one address.
 //!
 //! [`Primary`] tells sessions and monitoring whether there is a primary now, and
-//! [`PrimaryProbe`] whether it has accepted writes without interruption.
+//! [`PrimaryProbe`] whether it has accepted writes without interruption. `failover` decides whether
+//! holders depend on that, and `recorder` stores the reason in the fence.
 //!
 //! The choice affects availability only. For safety each session asks on its own connection which
 //! server it has reached, and is admitted only over a connection to the same one.
 
 mod candidate;
 mod choice;
+mod failover;
 mod listing;
 mod note;
 mod primary;
 mod primary_probe;
 mod reachability;
+mod recorder;
 mod shared;
 mod survey;
 
 use std::sync::Arc;
 
 pub(crate) use self::choice::{Choice, Found};
+pub(crate) use self::failover::Replicas;
 pub(crate) use self::listing::Listed;
-pub(crate) use self::note::failover_note;
+pub(crate) use self::note::{failover_note, upgrade_note};
 pub(crate) use self::primary::Primary;
 pub(crate) use self::primary_probe::PrimaryProbe;
 pub(crate) use self::survey::{Survey, addresses};
@@ -45,6 +49,11 @@ pub(crate) trait Topology: Send + Sync {
 
     /// Opens a connection for probing a server's role. The connection is reused for later probes.
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>>;
+
+    /// Records in this server's fence that it has had a replica. Writes nothing on a replica.
+    fn record_replica<'a>(&'a self, _: &'a Endpoint) -> Call<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
 
     /// Whether logins wait for a silent primary while it is reachable.
     fn outwaits_stalls(&self) -> bool {
@@ -95,9 +104,7 @@ pub(crate) struct Probe {
     pub(crate) role: Role,
     /// Whether the server is a PostgreSQL standby, whose promotion begins a new era.
     pub(crate) is_in_recovery: bool,
-    /// Whether the server has `log_bin` or `wal_level = logical`. It can then hand its role to a
-    /// replica, and take it back with the replica's writes, without the restart that begins an era.
-    pub(crate) logs_changes: bool,
+    pub(crate) replicas: Replicas,
 }
 
 /// Whether a server takes writes.

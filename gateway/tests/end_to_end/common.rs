@@ -411,8 +411,12 @@ pub fn start_gateway(file: &Path) -> GatewayProcess {
 }
 
 /// Starts a gateway process from a custom command, and waits until it listens.
-pub fn start_with(mut command: Command) -> GatewayProcess {
-    command.env("RUST_LOG", "warn").stdout(Stdio::piped());
+pub fn start_with(command: Command) -> GatewayProcess {
+    start_logging(command, "warn")
+}
+
+fn start_logging(mut command: Command, level: &str) -> GatewayProcess {
+    command.env("RUST_LOG", level).stdout(Stdio::piped());
     let mut process = Process::spawn_without_log("the gateway", &mut command).unwrap();
     let line = process.read_line(PATIENCE).unwrap();
     let address = line

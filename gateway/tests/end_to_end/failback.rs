@@ -2,14 +2,14 @@
 //! primary was only read-only, so its marks lack the holder that the successor admitted.
 
 mod abandoned;
+mod replicas;
 
 use lockd_testbed::{Server, mariadb, postgres};
 use rustix::process::Signal;
 
 use crate::common::presenting::present_in_query;
 use crate::common::{
-    Connection, Database, Failure, Fixture, LiveCell, Watched, mysql, run_gateway,
-    start_server_with, until,
+    Connection, Database, Failure, Fixture, LiveCell, Watched, mysql, start_server_with, until,
 };
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
@@ -173,28 +173,4 @@ async fn a_single_server_needs_no_lock_service_at_start() {
     let gateway = Watched::start(by_name).await;
     let mut session = fixture.holder(gateway.address, &[("orders/1", 5)]).await;
     session.run(WRITE).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn check_names_the_setting_for_a_logging_server_without_a_replica() {
-    let plain = Fixture::new(Database::Postgres).await;
-    let (logical, mysql) = (
-        logical_postgres().await,
-        Fixture::new(Database::Mysql).await,
-    );
-    for (settings, has_note) in [
-        (plain.settings(), false),
-        (logical.settings(), true),
-        (logical.settings().with("failover = true"), false),
-        (mysql.settings().without("failover"), true),
-        (mysql.settings(), false),
-    ] {
-        let (_, said) = run_gateway(&["check"], &settings.write(&plain.dir));
-        assert!(said.contains("the fence holds"), "{said}");
-        assert_eq!(
-            said.contains("failover = false"),
-            has_note,
-            "{settings}{said}"
-        );
-    }
 }

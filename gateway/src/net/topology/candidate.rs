@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::choice::Report;
 use super::shared::SharedProber;
-use super::{Probe, Prober as _, Role, Topology};
+use super::{Probe, Prober as _, Replicas, Role, Topology};
 use crate::config::Endpoint;
 use crate::limits::{ADDRESS_PATIENCE, SURVEY_PAUSE, SURVEY_TIMEOUT};
 use crate::net::tasks::SpawnBoxed as _;
@@ -24,8 +24,8 @@ pub(super) struct Candidate {
     pub(super) error: Option<CallError>,
     /// The ID of the server process that last answered here, unless the address has failed since.
     pub(super) server: Option<String>,
-    /// [`Probe::logs_changes`] of the last answer, even if probes have failed since.
-    pub(super) logs_changes: Option<bool>,
+    /// The evidence in the last answer, even if probes have failed since.
+    pub(super) replicas: Option<Replicas>,
     /// The start of the probe in flight.
     started: Option<Instant>,
     /// Probes of this address time out, so a round of probes does not wait for it.
@@ -63,7 +63,7 @@ impl Candidate {
             },
             error: None,
             server: None,
-            logs_changes: None,
+            replicas: None,
             started: None,
             is_silent: false,
             was_down_at: None,
@@ -160,7 +160,7 @@ impl Candidate {
         match &self.report {
             Report::Answered(probe) | Report::Lingering(probe) => {
                 self.server = Some(probe.incarnation.clone());
-                self.logs_changes = Some(probe.logs_changes);
+                self.replicas = Some(probe.replicas);
             }
             Report::Unreachable(_) => self.server = None,
             Report::Refused(..) | Report::Late { .. } => {}

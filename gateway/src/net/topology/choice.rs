@@ -183,6 +183,7 @@ fn one_server<'a>(all: &'a [Found], current: Option<&Found>) -> Option<&'a Found
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::topology::Replicas;
     use crate::net::upstream::CallError;
 
     fn answer(incarnation: &str, role: Role) -> Report {
@@ -191,7 +192,7 @@ mod tests {
             incarnation,
             role,
             is_in_recovery: false,
-            logs_changes: false,
+            replicas: Replicas::Unlogged,
         })
     }
 

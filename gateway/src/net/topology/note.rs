@@ -1,28 +1,60 @@
-//! Tells the operator of a single SQL server that `failover` is on by default, and how to avoid its
-//! cost.
+//! Tells the operator of a single SQL server about the default of `failover`: how to avoid its
+//! cost, and when an upgrade has turned it off.
 
 use super::Survey;
+use super::failover::Failover;
 use crate::config::{Config, Upstream};
 use crate::telemetry::findings::Finding;
 
-/// Returns a note if only the server's own settings turn `failover` on.
+/// Returns a note if only the server's own state turns `failover` on.
 pub(crate) async fn failover_note(config: &Config) -> Option<Finding> {
-    let setting = match &config.upstream {
-        _ if config.failover.is_some() => return None,
-        Upstream::Postgres(it) if it.other_hosts.is_empty() => "wal_level = logical",
-        Upstream::Mysql(it) if it.other_hosts.is_empty() => "log_bin",
+    let failover = survey(config).await?.failover(false)?;
+    let remedy = match failover {
+        Failover::Replica => "if no replica can replace the server",
+        Failover::UnknownReplicas => {
+            "run `gateway install`; in PostgreSQL, also let the gateway's role read \
+             pg_stat_replication, pg_replication_slots and pg_subscription, and restart the \
+             gateway\nor, if the server has no replica"
+        }
         _ => return None,
     };
-    let mut survey = Survey::new(super::of(&config.upstream)?);
-    survey.first().await;
-    if survey.logs_changes() != Some(true) || survey.has_several_servers() {
+    let what = format!(
+        "{}: holders wait while the server is slow, and then need the lock service",
+        failover.in_words()
+    );
+    let remedy =
+        format!("{remedy}, set failover = false at the top of the gateway's configuration");
+    Some(Finding::note(what, Some(remedy)))
+}
+
+/// Returns a note if `failover` is off only because the fence now records replicas. Call this after
+/// the upgrade of a fence that could not.
+pub(crate) async fn upgrade_note(config: &Config) -> Option<Finding> {
+    let what = match survey(config).await?.failover(false) {
+        Some(Failover::NoReplica) => {
+            "`failover` is now off by default, because no replica has been seen on the server"
+        }
+        // The gateway's role may be unable to log in from the administrator's machine.
+        None => "`failover` is now off by default, unless a replica is seen on the server",
+        Some(_) => return None,
+    };
+    let what = format!("{what}. The gateways turn it on when a replica connects");
+    let remedy = "if a replica is disconnected now, or is fed from copied logs, set \
+                  failover = true at the top of each gateway's configuration";
+    Some(Finding::note(what, Some(remedy.to_owned())))
+}
+
+/// Probes the server once, unless the configuration alone decides about `failover`.
+async fn survey(config: &Config) -> Option<Survey> {
+    let other_hosts = match &config.upstream {
+        Upstream::Postgres(server) => &server.other_hosts,
+        Upstream::Mysql(server) => &server.other_hosts,
+        _ => return None,
+    };
+    if config.failover.is_some() || !other_hosts.is_empty() {
         return None;
     }
-    let what = format!(
-        "the server has {setting}, so a replica may replace it, and `failover` is on: holders wait \
-         while the server is slow, and then need the lock service"
-    );
-    let remedy = "if the server has no replica, set failover = false at the top of the gateway's \
-                  configuration";
-    Some(Finding::note(what, Some(remedy.to_owned())))
+    let mut survey = Survey::new(super::of(&config.upstream)?).with_failover(None);
+    survey.first().await;
+    Some(survey)
 }

@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::choice::{Choice, Found};
+use super::failover::Failover;
 use super::shared::{Offer, SharedProber};
 use super::{Primary, Prober, Role, Topology};
 use crate::fence::continuity::{Continuity, Term};
@@ -35,6 +36,8 @@ const READ_ONLY: &str = "the server is read-only";
 #[derive(Debug, Default)]
 pub(crate) struct PrimaryProbe {
     is_required: AtomicBool,
+    /// Whether any survey has found evidence of a replica, also before a reload.
+    has_had_replica: AtomicBool,
     seen: watch::Sender<Seen>,
     pub(super) offer: Offer,
 }
@@ -42,6 +45,8 @@ pub(crate) struct PrimaryProbe {
 /// The results of the probes of the primary.
 #[derive(Debug, Default)]
 struct Seen {
+    /// The reason for which terms are required or not.
+    failover: Failover,
     continuity: Continuity,
     /// The ID of the server process that the last probe reached.
     server: String,
@@ -86,10 +91,13 @@ impl PrimaryProbe {
         self.seen.borrow().continuity.term(boot_time())
     }
 
-    /// Waits until a term is in effect.
+    /// Waits until a term is in effect. Returns the default term as soon as none is required.
     pub(crate) async fn wait_for_term(&self) -> Term {
         let mut probes = self.seen.subscribe();
         loop {
+            if !self.is_required() {
+                return Term::default();
+            }
             if let Some(term) = self.term() {
                 return term;
             }
@@ -144,16 +152,28 @@ impl PrimaryProbe {
         )
     }
 
-    pub(super) fn require(&self, is_required: bool) {
-        if self.is_required() != is_required {
-            self.seen.send_modify(|seen| seen.confirmed = boot_time());
-            self.is_required.store(is_required, Ordering::SeqCst);
-            let state = if is_required { "on" } else { "off" };
+    /// Applies and logs a new decision about `failover`.
+    ///
+    /// Open sessions and remembered passes from a time without terms have the default term, which
+    /// is never in effect. So they are checked again as soon as terms are required.
+    pub(super) fn require(&self, failover: Failover) {
+        let is_new = self.seen.send_if_modified(|seen| {
+            if self.is_required.swap(failover.is_on(), Ordering::SeqCst) != failover.is_on() {
+                seen.confirmed = boot_time();
+            }
+            std::mem::replace(&mut seen.failover, failover) != failover
+        });
+        if is_new {
             tracing::info!(
-                "regular checks that the database is still the primary are {state}; they keep old \
-                 holders out if a switchover is rolled back, and no action is needed"
+                "{}; that setting keeps old holders out if a switchover is rolled back",
+                failover.in_words()
             );
         }
+    }
+
+    /// Remembers whether a survey has found evidence of a replica. Returns whether any has.
+    pub(super) fn remember_replica(&self, is_found: bool) -> bool {
+        self.has_had_replica.fetch_or(is_found, Ordering::SeqCst) || is_found
     }
 
     /// Records that probes sent at `asked` found all other servers down or in recovery.

@@ -11,9 +11,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::candidate::{Candidate, Probed};
 use super::choice::{Choice, Found, choose};
+use super::failover::Failover;
 use super::listing::{Listed, Listing};
 use super::reachability::Reachability;
-use super::{Primary, PrimaryProbe, Topology};
+use super::recorder::Recorder;
+use super::{Primary, PrimaryProbe, Replicas, Topology};
 use crate::config::Endpoint;
 use crate::limits::{
     ADDRESS_RETENTION, HOSTS_MAX, LOOKUP_PATIENCE, SURVEY_PATIENCE, SURVEY_PAUSE, SURVEY_PAUSE_MIN,
@@ -33,8 +35,11 @@ pub(crate) struct Survey {
     /// [`super::Hosts::is_failing_over`].
     is_failing_over: bool,
     /// Whether another server can replace the primary without a new era there. `None` infers that
-    /// from the number of addresses, and from the servers' settings.
+    /// from the number of addresses, and from the evidence of a replica.
     failover: Option<bool>,
+    /// Whether any probe has found evidence of a replica.
+    has_had_replica: bool,
+    recorder: Recorder,
     candidates: Vec<Candidate>,
     probes: JoinSet<Probed>,
     last: Option<Choice>,
@@ -49,6 +54,8 @@ impl Survey {
             hosts: 0,
             is_failing_over: false,
             failover: Some(false),
+            has_had_replica: false,
+            recorder: Recorder::default(),
             candidates: Vec::new(),
             probes: JoinSet::new(),
             last: None,
@@ -83,7 +90,7 @@ impl Survey {
     /// Probes the servers repeatedly until the future is dropped, and publishes each new choice of
     /// primary.
     pub(crate) fn follow(
-        self,
+        mut self,
         choices: watch::Sender<Choice>,
         primary: Arc<Primary>,
     ) -> impl Future<Output = ()> + Send {
@@ -134,11 +141,11 @@ impl Survey {
 
     /// Tells the primary's [`PrimaryProbe`] what the last round found about the other servers, and
     /// offers it the connection to the primary.
-    fn inform(&self, primary_probe: &PrimaryProbe) {
-        let several = || self.has_several_servers().then_some(true);
+    fn inform(&mut self, primary_probe: &PrimaryProbe) {
+        let has_had_replica = primary_probe.remember_replica(self.has_had_replica);
         // While no server has answered, as after a reload in a stall, the last decision stands.
-        if let Some(is_required) = self.failover.or_else(several).or(self.logs_changes()) {
-            primary_probe.require(is_required);
+        if let Some(failover) = self.failover(has_had_replica) {
+            primary_probe.require(failover);
         }
         if let Some(asked) = self.others_were_down_at() {
             primary_probe.saw_no_rival(asked);
@@ -151,19 +158,31 @@ impl Survey {
             && let Some(prober) = used.writable_connection()
         {
             primary_probe.offer.set(Some((found, prober)));
+            // Record it whatever this configuration says, because another one may have the default.
+            if has_had_replica && used.replicas.is_some_and(Replicas::lack_record) {
+                self.recorder.start(&self.topology, &found.endpoint);
+            }
         }
     }
 
-    /// Returns whether any server logs its changes for replicas, or `None` if none has answered.
-    pub(super) fn logs_changes(&self) -> Option<bool> {
-        let answers = self.candidates.iter().filter_map(|it| it.logs_changes);
-        answers.max()
+    /// Decides about `failover`, or returns `None` if that takes an answer which no server has
+    /// given. `has_had_replica` is the memory of earlier probes.
+    pub(super) fn failover(&self, has_had_replica: bool) -> Option<Failover> {
+        Some(match self.failover {
+            Some(true) => Failover::Enabled,
+            Some(false) => Failover::Disabled,
+            None if self.has_several_servers() => Failover::SeveralServers,
+            None => {
+                let answers = self.candidates.iter().filter_map(|it| it.replicas);
+                Failover::of_server(answers.max()?, has_had_replica)
+            }
+        })
     }
 
     /// Whether the configuration names several servers. A single name counts as one server if all
     /// its addresses reach the same one, or if it has at most one IPv4 and one IPv6 address and
     /// they do not reach different ones.
-    pub(super) fn has_several_servers(&self) -> bool {
+    fn has_several_servers(&self) -> bool {
         let listed = || self.candidates.iter().filter(|it| it.unlisted.is_none());
         let servers: Vec<_> = listed().filter_map(|it| it.server.as_ref()).collect();
         if self.hosts > 1 || servers.iter().any(|it| Some(it) != servers.first()) {
@@ -310,6 +329,7 @@ impl Survey {
             let mut candidates = self.candidates.iter_mut();
             if let Some(candidate) = candidates.find(|it| it.endpoint == probed.endpoint) {
                 candidate.record(probed);
+                self.has_had_replica |= candidate.replicas.is_some_and(Replicas::are_known);
             }
         }
         self.candidates.iter_mut().for_each(Candidate::end_round);

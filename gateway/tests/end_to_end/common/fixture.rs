@@ -153,7 +153,7 @@ impl Fixture {
             Database::Postgres => sql()
                 .with_guard("public.orders", "orders/%")
                 .with_guard("stock", "stock/%"),
-            // The binary log would make the gateway check the tests' tickets with a lock service.
+            // A replica would make the gateway check the tests' tickets with a lock service.
             Database::Mysql => sql()
                 .with("failover = false")
                 .with_guard("orders", &self.lock("orders/%"))

@@ -8,7 +8,9 @@ use std::process::{Command, Stdio};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::{GatewayConfig, GatewayProcess, run_gateway, start_with, until, write_client_config};
+use super::{
+    GatewayConfig, GatewayProcess, run_gateway, start_logging, until, write_client_config,
+};
 use crate::monitoring::{get, metric};
 
 const METRICS: &str = "metrics = 'unix:metrics'";
@@ -25,8 +27,17 @@ impl Watched {
         Watched::start_in(tempfile::tempdir().unwrap(), settings).await
     }
 
+    /// Like [`Watched::start`], but the log has more than warnings.
+    pub async fn start_verbose(settings: GatewayConfig) -> Watched {
+        Watched::spawn(tempfile::tempdir().unwrap(), settings, "info").await
+    }
+
     /// Starts the gateway in a directory that already has the files which `settings` names.
     pub async fn start_in(dir: TempDir, settings: GatewayConfig) -> Watched {
+        Watched::spawn(dir, settings, "warn").await
+    }
+
+    async fn spawn(dir: TempDir, settings: GatewayConfig, level: &'static str) -> Watched {
         write_client_config(&dir.path().join("client.toml"));
         let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
         command.args(["serve", "--config"]);
@@ -34,7 +45,7 @@ impl Watched {
         let log = dir.path().join("log");
         command.stdin(Stdio::null());
         command.stderr(File::create(&log).unwrap());
-        let process = tokio::task::spawn_blocking(|| start_with(command)).await;
+        let process = tokio::task::spawn_blocking(|| start_logging(command, level)).await;
         let process = process.unwrap_or_else(|_| panic!("{}", fs::read_to_string(log).unwrap()));
         Watched { process, dir }
     }

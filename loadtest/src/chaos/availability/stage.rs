@@ -193,7 +193,7 @@ impl Stage {
         };
         let failover = match topology {
             Topology::Balancer => "failover = true",
-            // The binary log would turn it on.
+            // The replica would turn it on.
             Topology::OneHost if self.database == Database::Mariadb => "failover = false",
             _ => "",
         };

@@ -6,7 +6,7 @@ use mysql_async::{Conn, Params};
 
 use crate::backend::mysql::wire::connection::{self, ask, field, no_row, server_error};
 use crate::config::{Endpoint, MysqlConfig, Upstream};
-use crate::net::topology::{self, Call, Hosts, Probe, Prober, Role, Topology};
+use crate::net::topology::{self, Call, Hosts, Probe, Prober, Replicas, Role, Topology};
 use crate::net::upstream::CallError;
 use crate::telemetry::findings::Finding;
 
@@ -14,13 +14,13 @@ const SETTINGS: &str = "show global variables where variable_name in \
     ('read_only', 'wsrep_on', 'log_bin', 'binlog_format', 'require_secure_transport')";
 
 /// Queries the server's name with the second at which it started, whether it is read-only, has a
-/// binary log, and replicates. The two statements share a round trip, because a probe's latency is
-/// limited.
+/// binary log, replicates, and has had a replica. The statements share a round trip, because a
+/// probe's latency is limited.
 const PROBE: &str = "select concat(@@hostname, ':', @@port, '/', @@global.server_id, '@', \
     unix_timestamp() - cast(cast(g.variable_value as unsigned) as signed)), @@global.read_only, \
     @@global.log_bin \
     from /*M! information_schema.global_status */ /*!80000 performance_schema.global_status */ g \
-    where g.variable_name = 'Uptime'; call fence.look_at_server()";
+    where g.variable_name = 'Uptime'; call fence.look_at_server(); call fence.look_at_replicas()";
 
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
@@ -130,6 +130,16 @@ impl Topology for MysqlConfig {
             Ok(Box::new(Probing(conn)) as Box<dyn Prober>)
         })
     }
+
+    fn record_replica<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, ()> {
+        Box::pin(async move {
+            let mut conn =
+                connection::connect(connection::driver_config(&pinned(self, endpoint))).await?;
+            let recorded = ask(&mut conn, "call fence.record_replica(true)", Params::Empty).await;
+            connection::disconnect(conn).await;
+            recorded.map(drop).map_err(|error| server_error(&error))
+        })
+    }
 }
 
 struct Probing(Conn);
@@ -147,19 +157,31 @@ impl Prober for Probing {
             // MariaDB 12 has made the setting an enumeration.
             let is_read_only = !matches!(field::<String>(&row, 1)?.as_str(), "0" | "OFF");
             let logs_changes = !matches!(field::<String>(&row, 2)?.as_str(), "0" | "OFF");
+            // Each procedure returns one row. An older fence lacks the second one. Without a fence,
+            // a replica can be recognised only by being read-only.
+            let mut rows = Vec::new();
             let calling = async {
-                while answer.next().await?.is_some() {}
-                let row = answer.next().await?;
-                answer.drop_result().await.map(|()| row)
+                while !answer.is_empty() && rows.len() < 2 {
+                    rows.extend(answer.next().await?);
+                }
+                // The next read reports an error that has ended the statements.
+                answer.next().await?;
+                answer.drop_result().await
             };
-            let sources = match calling.await {
-                Ok(row) => row.and_then(|row| field::<i64>(&row, 4).ok()),
-                Err(error) if connection::ends_connection(&error) => return Err(broken(error)),
-                // If the fence is not installed, a replica can be recognised only by being
-                // read-only.
-                Err(_) => None,
+            if let Err(error) = calling.await
+                && connection::ends_connection(&error)
+            {
+                return Err(broken(error));
+            }
+            let has_any = |at| rows.first().and_then(|it| field::<i64>(it, at).ok()) > Some(0);
+            let (has_source, is_cluster) = (has_any(4), has_any(5));
+            let evidence = rows.get(1).and_then(|it| field::<String>(it, 0).ok());
+            let replicas = match logs_changes {
+                false => Replicas::Unlogged,
+                true if has_source || is_cluster => Replicas::Recorded,
+                true => Replicas::parse(evidence.as_deref()),
             };
-            let role = match (sources.is_some_and(|count| count > 0), is_read_only) {
+            let role = match (has_source, is_read_only) {
                 (true, _) => Role::Standby,
                 (false, true) => Role::ReadOnly,
                 (false, false) => Role::Primary,
@@ -168,7 +190,7 @@ impl Prober for Probing {
                 incarnation,
                 role,
                 is_in_recovery: false,
-                logs_changes,
+                replicas,
             })
         })
     }

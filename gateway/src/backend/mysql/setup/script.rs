@@ -50,7 +50,7 @@ pub(crate) const LEAVE_MEMORY: &str = include_str!("../sql/leave_memory.sql");
 /// yet.
 pub(crate) const SEE_ALL_TABLES: &str = "grant references on *.* to fence_owner@localhost";
 
-const FENCE: [&str; 15] = [
+const FENCE: [&str; 16] = [
     include_str!("../sql/schema.sql"),
     include_str!("../sql/rebuilds.sql"),
     include_str!("../sql/identity.sql"),
@@ -65,6 +65,7 @@ const FENCE: [&str; 15] = [
     include_str!("../sql/sweep.sql"),
     include_str!("../sql/inspection.sql"),
     include_str!("../sql/cells.sql"),
+    include_str!("../sql/replicas.sql"),
     include_str!("../sql/version.sql"),
 ];
 const GATEWAY_USER: &str = include_str!("../sql/gateway_user.sql");

@@ -70,6 +70,19 @@ pub(crate) async fn before_install(
     Ok(vec![Finding::note(what, Some(remedy.to_owned()))])
 }
 
+/// Returns whether the server has a fence that is too old to record a replica.
+pub(crate) async fn ignores_replicas(
+    config: &MysqlConfig,
+    admin_url: Option<&str>,
+) -> Result<bool, InstallError> {
+    let primary = Box::pin(Administrator::locate(config, admin_url)).await?;
+    let mut admin = Box::pin(Administrator::connect(&primary, admin_url)).await?;
+    let tables: Vec<String> = admin.rows(TABLES, ()).await?;
+    admin.disconnect().await;
+    let has = |name: &str| tables.iter().any(|table| table == name);
+    Ok(has("floor") && !has("replicated"))
+}
+
 /// Reads the state of the fence, after any installation in progress.
 pub(crate) async fn installed(
     config: &MysqlConfig,

@@ -1,15 +1,27 @@
-//! Probes PostgreSQL servers for the one that takes writes.
+//! Probes PostgreSQL servers for the one that takes writes, and for the evidence of a replica.
 
 use std::sync::Arc;
 
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::admin::{self, server_error};
 use super::incarnation;
 use crate::backend::postgres::wire::upstream;
 use crate::config::{Endpoint, PostgresConfig, Upstream};
-use crate::net::topology::{self, Call, Hosts, Probe, Prober, Role, Topology};
+use crate::net::topology::{self, Call, Hosts, Probe, Prober, Replicas, Role, Topology};
 use crate::net::upstream::CallError;
+
+/// The condition that the server has a replica or a subscription now. The views hide some columns
+/// from an unprivileged role, but no rows.
+pub(crate) const HAS_REPLICA: &str = "exists (select from pg_catalog.pg_replication_slots) \
+    or exists (select from pg_catalog.pg_stat_replication) \
+    or exists (select from pg_catalog.pg_subscription)";
+
+/// Records a replica in one message, so that neither a paused gateway nor a missing standby keeps a
+/// lock held.
+const RECORD_REPLICA: &str = "begin isolation level read committed; \
+    set local synchronous_commit = local; select fence.rows_record_replica(); commit";
 
 /// Logs in at the primary with another login than the gateway's own, whose role may not exist yet.
 pub(crate) async fn connect(
@@ -55,32 +67,80 @@ impl Topology for PostgresConfig {
 
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {
         Box::pin(async move {
-            let target = upstream::server(&pinned(self, endpoint))?;
-            let client = admin::connect(&target, &admin::driver_config(self)).await?;
             let prober: Box<dyn Prober> = Box::new(Link {
-                client,
+                client: connect_at(self, endpoint).await?,
                 is_pooled: self.pooler.is_some(),
+                may_look: true,
+                logs_changes: true,
             });
             Ok(prober)
         })
     }
+
+    fn record_replica<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, ()> {
+        Box::pin(async move {
+            let client = connect_at(self, endpoint).await?;
+            let recorded = client.batch_execute(RECORD_REPLICA).await;
+            recorded.map_err(|error| server_error(&error))
+        })
+    }
+}
+
+async fn connect_at(config: &PostgresConfig, endpoint: &Endpoint) -> Result<Client, CallError> {
+    let target = upstream::server(&pinned(config, endpoint))?;
+    admin::connect(&target, &admin::driver_config(config)).await
 }
 
 struct Link {
     client: Client,
     is_pooled: bool,
+    /// False once the server has denied the query for replicas, which it would log at each probe.
+    may_look: bool,
+    /// False if the last probe found no `wal_level = logical`. Replicas do not matter then.
+    logs_changes: bool,
+}
+
+impl Link {
+    /// Returns the probe's query. Its last column names the [`Replicas`], or is NULL in doubt. It
+    /// reads the record from the catalog, because a call would fail on an older fence.
+    fn query(&self) -> String {
+        let replicas = match self.may_look && self.logs_changes {
+            true => format!(
+                "(select case when obj_description(p.oid, 'pg_proc') is not null then 'recorded' \
+                   when not has_function_privilege(p.oid, 'execute') then null \
+                   when pg_is_in_recovery() or {HAS_REPLICA} then 'unrecorded' else 'absent' end \
+                 from pg_proc p where p.pronamespace = to_regnamespace('fence') \
+                   and p.proname = 'rows_record_replica')"
+            ),
+            false => "null".to_owned(),
+        };
+        format!(
+            "select {}, pg_is_in_recovery(), current_setting('transaction_read_only'), \
+             current_setting('wal_level'), {replicas}",
+            incarnation::EXPRESSION
+        )
+    }
+
+    async fn ask(&mut self) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
+        let denials = [
+            SqlState::INSUFFICIENT_PRIVILEGE,
+            SqlState::FEATURE_NOT_SUPPORTED,
+        ];
+        loop {
+            match self.client.simple_query(&self.query()).await {
+                Err(it) if self.may_look && it.code().is_some_and(|it| denials.contains(it)) => {
+                    self.may_look = false;
+                }
+                answer => return answer,
+            }
+        }
+    }
 }
 
 impl Prober for Link {
     fn probe(&mut self) -> Call<'_, Probe> {
         Box::pin(async move {
-            let sql = format!(
-                "select {}, pg_is_in_recovery(), current_setting('transaction_read_only'), \
-                 current_setting('wal_level')",
-                incarnation::EXPRESSION
-            );
-            let answer = self.client.simple_query(&sql).await;
-            let answer = answer.map_err(|error| server_error(&error))?;
+            let answer = self.ask().await.map_err(|error| server_error(&error))?;
             let probe = answer.iter().find_map(|message| {
                 let SimpleQueryMessage::Row(row) = message else {
                     return None;
@@ -94,11 +154,15 @@ impl Prober for Link {
                     _ => Role::Standby,
                 };
                 let incarnation = column(0)?.to_owned();
+                self.logs_changes = column(3)? == "logical";
                 Some(Probe {
                     incarnation,
                     role,
                     is_in_recovery: column(1)? == "t",
-                    logs_changes: column(3)? == "logical",
+                    replicas: match self.logs_changes {
+                        true => Replicas::parse(column(4)),
+                        false => Replicas::Unlogged,
+                    },
                 })
             });
             probe.ok_or_else(|| {

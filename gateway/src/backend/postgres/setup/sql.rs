@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::backups;
+use crate::backend::postgres::fence::primary::HAS_REPLICA;
 use crate::config::{Policy, PostgresConfig, machine_role};
 use crate::rules::{LockPattern, TableLock, TableRule};
 
@@ -20,6 +21,7 @@ const LEAVE_OWNER: &str = include_str!("../sql/leave_owner.sql");
 const MACHINE_ROLES: &str = include_str!("../sql/machine_roles.sql");
 const NEW_TABLES: &str = include_str!("../sql/new_tables.sql");
 const PIN: &str = include_str!("../sql/pin.sql");
+const REPLICAS: &str = include_str!("../sql/replicas.sql");
 const RESTORES: &str = include_str!("../sql/restores.sql");
 const ROWS: &str = include_str!("../sql/rows.sql");
 const SCHEMA_USAGE: &str = include_str!("../sql/schema_usage.sql");
@@ -118,6 +120,7 @@ pub(crate) fn body(config: &PostgresConfig, options: Options) -> String {
         BATCHES,
         SWEEP,
         CELLS,
+        &REPLICAS.replace("{has_replica}", HAS_REPLICA),
         &GUARDS.replace("{observes}", &observes.to_string()),
         PIN,
         ROWS,

@@ -1,4 +1,4 @@
-//! Examines a database for `gateway setup`, and explains refused logins. Changes nothing.
+//! Examines a database before an installation, and explains refused logins. Changes nothing.
 
 use std::net::IpAddr;
 
@@ -24,6 +24,20 @@ const JOB_USER: &str = "
     select r.rolname in (session_user, current_user), r.rolsuper,
            not (r.rolcanlogin and has_database_privilege(r.oid, current_database(), 'connect'))
       from pg_roles r where r.rolname = $1::text::name";
+
+const IGNORES_REPLICAS: &str = "
+    select from pg_namespace n where n.nspname = 'fence' and not exists (
+      select from pg_proc p where p.pronamespace = n.oid and p.proname = 'rows_record_replica')";
+
+/// Returns whether the database has a fence that is too old to record a replica.
+pub(crate) async fn ignores_replicas(
+    config: &PostgresConfig,
+    admin_url: Option<&str>,
+) -> Result<bool, InstallError> {
+    let client = administrator(config, admin_url).await?;
+    let row = client.query_opt(IGNORES_REPLICAS, &[]).await;
+    Ok(row.map_err(|error| server_error(&error))?.is_some())
+}
 
 /// Reads the state of the fence, after any installation in progress.
 pub(crate) async fn installed(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::backend::redis::wire::link::Link;
 use crate::backend::redis::wire::sentinel;
 use crate::config::{Endpoint, RedisConfig, Upstream};
-use crate::net::topology::{self, Call, Epoch, Hosts, Probe, Prober, Role, Topology};
+use crate::net::topology::{self, Call, Epoch, Hosts, Probe, Prober, Replicas, Role, Topology};
 use crate::net::upstream::CallError;
 
 /// Returns the configured hosts, or the primary and the replicas that Sentinel names.
@@ -69,7 +69,7 @@ impl Prober for Link {
                 incarnation,
                 role,
                 is_in_recovery: false,
-                logs_changes: false,
+                replicas: Replicas::Unlogged,
             })
         })
     }

@@ -30,6 +30,11 @@ struct State {
     name: Vec<u8>,
     servers: HashMap<u8, (&'static str, Door)>,
     dials: usize,
+    /// The evidence that all servers give, if they log their changes.
+    replicas: Option<Replicas>,
+    is_read_only: bool,
+    /// The number of attempts to record a replica. Only the second one succeeds.
+    recordings: usize,
 }
 
 struct Connection(World, u8);
@@ -56,6 +61,10 @@ impl World {
     fn set(&self, address: u8, server: &'static str, door: Door) {
         let mut state = self.0.lock().unwrap();
         state.servers.insert(address, (server, door));
+    }
+
+    fn show(&self, replicas: Replicas) {
+        self.0.lock().unwrap().replicas = Some(replicas);
     }
 
     /// Changes the name, and waits until the survey's resolver knows that.
@@ -107,18 +116,34 @@ impl Topology for World {
             }
         })
     }
+
+    fn record_replica<'a>(&'a self, _: &'a Endpoint) -> Call<'a, ()> {
+        Box::pin(async {
+            let mut state = self.0.lock().unwrap();
+            state.recordings += 1;
+            if state.recordings != 2 {
+                return Err(CallError::Timeout);
+            }
+            state.replicas = Some(Replicas::Recorded);
+            Ok(())
+        })
+    }
 }
 
 impl Prober for Connection {
     fn probe(&mut self) -> Call<'_, Probe> {
         Box::pin(async {
-            match self.0.server(self.1) {
+            let state = self.0.0.lock().unwrap();
+            match state.servers[&self.1] {
                 (_, Door::Down) => Err(CallError::Broken(String::new())),
                 (server, _) => Ok(Probe {
                     incarnation: server.to_owned(),
-                    role: Role::Primary,
+                    role: match state.is_read_only {
+                        true => Role::ReadOnly,
+                        false => Role::Primary,
+                    },
                     is_in_recovery: false,
-                    logs_changes: server.starts_with("logging"),
+                    replicas: state.replicas.unwrap_or(Replicas::Unlogged),
                 }),
             }
         })
@@ -244,29 +269,97 @@ fn several_addresses_of_one_server_count_as_one() {
 }
 
 #[tokio::test]
-async fn a_server_that_logs_its_changes_needs_terms_unless_the_configuration_decides() {
-    for (server, failover, is_required) in [
-        ("a", None, false),
-        ("logging", None, true),
-        ("logging", Some(false), false),
-        ("a", Some(true), true),
+async fn a_server_that_may_have_had_a_replica_needs_terms_unless_the_configuration_decides() {
+    for (replicas, failover, is_required) in [
+        (Replicas::Unlogged, None, false),
+        (Replicas::Absent, None, false),
+        (Replicas::Unknown, None, true),
+        (Replicas::Unrecorded, None, true),
+        (Replicas::Recorded, None, true),
+        (Replicas::Recorded, Some(false), false),
+        (Replicas::Unlogged, Some(true), true),
+        (Replicas::Absent, Some(true), true),
     ] {
         let ((world, survey), probe) = (World::survey(), PrimaryProbe::default());
         let mut survey = survey.with_failover(failover);
+        world.show(replicas);
         for door in [Door::Open, Door::Down] {
-            world.set(1, server, door);
+            world.set(1, "a", door);
             survey.first().await;
             survey.inform(&probe);
-            assert_eq!(probe.is_required(), is_required, "{server} {failover:?}");
+            assert_eq!(
+                probe.is_required(),
+                is_required,
+                "{replicas:?} {failover:?}"
+            );
         }
     }
+}
+
+#[tokio::test]
+async fn several_hosts_need_terms_without_a_replica() {
+    let ((world, survey), probe) = (World::survey(), PrimaryProbe::default());
+    world.list(vec![Endpoint::new("10.0.0.1", 1), Endpoint::new("10.0.0.2", 1)].into());
+    world.set(2, "b", Door::Down);
+    world.show(Replicas::Absent);
+    let mut survey = survey.with_failover(None);
+    survey.first().await;
+    survey.inform(&probe);
+    assert!(probe.is_required());
+}
+
+#[tokio::test]
+async fn a_replica_is_remembered_across_reloads_but_a_doubt_is_not() {
+    let probe = PrimaryProbe::default();
+    for (replicas, is_required) in [
+        (Replicas::Unknown, true),
+        (Replicas::Absent, false),
+        (Replicas::Unrecorded, true),
+        (Replicas::Absent, true),
+    ] {
+        let (world, survey) = World::survey();
+        world.show(replicas);
+        let mut survey = survey.with_failover(None);
+        survey.first().await;
+        survey.inform(&probe);
+        assert_eq!(probe.is_required(), is_required, "{replicas:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_has_left_is_recorded_once_the_server_takes_writes() {
+    let (world, mut survey) = World::survey();
+    world.list(vec![Endpoint::new("10.0.0.1", 1)].into());
+    let (sender, _choices) = watch::channel(survey.first().await);
+    let mut following = std::pin::pin!(survey.follow(sender, Arc::default()));
+    for (replicas, is_read_only, recordings) in [
+        (Replicas::Absent, false, 0),
+        (Replicas::Unrecorded, true, 0),
+        (Replicas::Absent, false, 2),
+    ] {
+        world.show(replicas);
+        world.0.lock().unwrap().is_read_only = is_read_only;
+        let followed = timeout(4 * SURVEY_TIMEOUT, &mut following).await;
+        followed.unwrap_err();
+        assert_eq!(world.0.lock().unwrap().recordings, recordings);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_term_ends_when_none_is_required() {
+    let probe = PrimaryProbe::default();
+    probe.require(Failover::UnknownReplicas);
+    let mut waiting = std::pin::pin!(probe.wait_for_term());
+    timeout(SURVEY_PAUSE, &mut waiting).await.unwrap_err();
+    probe.require(Failover::NoReplica);
+    timeout(SURVEY_PAUSE, &mut waiting).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_survey_without_an_answer_leaves_terms_required() {
     let ((world, survey), probe) = (World::survey(), PrimaryProbe::default());
     let mut survey = survey.with_failover(None);
-    probe.require(true);
+    probe.require(Failover::Replica);
     for (door, is_required) in [(Door::Full, true), (Door::Open, false)] {
         world.set(1, "a", door);
         survey.first().await;
@@ -308,7 +401,7 @@ async fn probes_of_a_stalled_primary_use_only_open_connections() {
     }));
     let (topology, probe): (Arc<dyn Topology>, _) =
         (Arc::new(world.clone()), &primary.primary_probe);
-    probe.require(true);
+    probe.require(Failover::Enabled);
     let mut probing = std::pin::pin!(probe.keep(&topology, choices, &primary));
     let mut dials_within = async |time, is_stalled, door| {
         world.set(1, "a", door);
