@@ -175,6 +175,9 @@ pub(crate) const IDLE_SEARCH_PAUSE: Duration = Duration::from_secs(1);
 /// How long a periodic call waits for another one, before it takes a further connection.
 pub(crate) const PERIODIC_TURN_WAIT: Duration = Duration::from_millis(100);
 
+/// How long a call waits for a new admin connection, before it borrows an open one.
+pub const BORROW_AFTER: Duration = Duration::from_secs(1);
+
 /// How long the gateway shares its open admin connections after the server has refused a new one,
 /// before it tries again.
 pub const RECONNECT_PAUSE: Duration = Duration::from_secs(2);
@@ -373,6 +376,10 @@ const _: () = assert!(
 );
 // A marker is gone before a login that began after the read lock's end looks for it.
 const _: () = assert!(MYSQL_MARKER_PAUSE.as_millis() < MYSQL_READ_LOCK_WAIT.as_millis());
+// A call that borrows a connection has most of its time left.
+const _: () = assert!(
+    2 * (BORROW_AFTER.as_millis() + RECONNECT_PAUSE.as_millis()) < ADMIN_CALL_TIMEOUT.as_millis()
+);
 const _: () = assert!(STATEMENT_LOOK_BYTES + 1024 < RELAY_BUFFER_BYTES);
 const _: () = assert!(COMMAND_LOOK_BYTES + 1024 < RELAY_BUFFER_BYTES);
 const _: () = assert!(REPLY_LOOK_BYTES < RELAY_BUFFER_BYTES);

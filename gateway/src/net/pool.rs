@@ -1,18 +1,22 @@
-//! The gateway's own idle connections to a server. While the server refuses new ones, because it is
-//! full or the password has changed, all callers share the connections that are still open.
+//! The gateway's own idle connections to a server. While new ones hang, or the server refuses them
+//! because it is full or the password has changed, all callers share the open connections.
 //!
-//! The pool has no limit of its own: it never has more connections than it had concurrent callers.
+//! The pool has no limit of its own: it opens a connection only for a caller that finds none idle.
 //! Callers get the most recently used connection, so the others become idle and are closed.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::limits::{
-    IDLE_SEARCH_PAUSE, OWN_CONNECTION_IDLE_MAX, PERIODIC_TURN_WAIT, RECONNECT_PAUSE,
+    ADMIN_CALL_TIMEOUT, BORROW_AFTER, IDLE_SEARCH_PAUSE, OWN_CONNECTION_IDLE_MAX,
+    PERIODIC_TURN_WAIT, RECONNECT_PAUSE,
 };
+use crate::net::tasks::{self, Boxed};
 use crate::net::upstream::CallError;
 
 pub(crate) struct Pool<T> {
@@ -23,6 +27,7 @@ pub(crate) struct Pool<T> {
     /// The time until which callers wait for a connection in use instead of opening one. Callers
     /// hold this lock while they wait, so that they are served in order.
     shares_until: tokio::sync::Mutex<Option<Instant>>,
+    late_attempts: AtomicUsize,
     periodic: tokio::sync::Mutex<()>,
 }
 
@@ -75,27 +80,38 @@ impl<T> Default for Pool<T> {
             idle: Mutex::default(),
             lent: watch::Sender::default(),
             shares_until: tokio::sync::Mutex::default(),
+            late_attempts: AtomicUsize::new(0),
             periodic: tokio::sync::Mutex::default(),
         }
     }
 }
 
-impl<T> Pool<T> {
-    /// Returns an idle connection, or else opens one. If that fails, waits for a connection in use.
-    /// The caller must apply a timeout.
+impl<T: Send + 'static> Pool<T> {
+    /// Returns an idle connection, or else opens one. If that fails or is late, waits for a
+    /// connection in use. The caller must apply a timeout.
     ///
     /// # Errors
     /// The error of `open`, if the pool has no connection at all.
-    pub(crate) async fn take<F>(&self, open: impl Fn() -> F) -> Result<(T, Loan), CallError>
+    pub(crate) async fn take<F>(
+        self: &Arc<Self>,
+        open: impl Fn() -> F,
+    ) -> Result<(T, Loan), CallError>
     where
-        F: Future<Output = Result<T, CallError>>,
+        F: Future<Output = Result<T, CallError>> + Send + 'static,
     {
         let mut is_refused = false;
         loop {
             if let Some(taken) = self.take_open(is_refused).await {
                 return Ok(taken);
             }
-            match open().await {
+            let (sender, opened) = oneshot::channel();
+            tasks::spawn(Arc::clone(self).attempt(Box::pin(open()), sender));
+            let opened = tokio::select! {
+                biased;
+                opened = opened => opened.unwrap_or(Err(CallError::Timeout)),
+                taken = self.borrow_later() => return Ok(taken),
+            };
+            match opened {
                 Ok(connection) => return Ok((connection, self.loan())),
                 Err(error) if self.is_empty() => return Err(error),
                 Err(error) => tracing::debug!(
@@ -105,6 +121,47 @@ impl<T> Pool<T> {
             }
             is_refused = true;
         }
+    }
+
+    /// Opens a connection for a caller, or for the pool if the caller has stopped waiting.
+    ///
+    /// The attempt outlives its caller. Otherwise the pool could never grow on a distant server,
+    /// and MariaDB would block the gateway's machine for its abandoned handshakes.
+    async fn attempt(
+        self: Arc<Self>,
+        opening: Boxed<'static, Result<T, CallError>>,
+        caller: oneshot::Sender<Result<T, CallError>>,
+    ) {
+        let mut opening = pin!(timeout(ADMIN_CALL_TIMEOUT, opening));
+        let opened = match timeout(BORROW_AFTER, &mut opening).await {
+            Ok(opened) => opened,
+            Err(_) => {
+                self.late_attempts.fetch_add(1, Ordering::Relaxed);
+                let opened = opening.await;
+                self.late_attempts.fetch_sub(1, Ordering::Relaxed);
+                opened
+            }
+        };
+        if let Err(Ok(connection)) = caller.send(opened.unwrap_or(Err(CallError::Timeout))) {
+            self.put(connection, self.loan());
+        }
+    }
+
+    /// Gives a new connection its time, and then waits for any other.
+    async fn borrow_later(&self) -> (T, Loan) {
+        sleep(BORROW_AFTER).await;
+        let mut lent = self.lent.subscribe();
+        loop {
+            if let Some(taken) = self.take_open(false).await {
+                return taken;
+            }
+            drop(lent.wait_for(|_| self.idle_count() > 0).await);
+        }
+    }
+
+    /// Whether an attempt to open a connection has already taken [`BORROW_AFTER`].
+    pub(crate) fn has_late_attempt(&self) -> bool {
+        self.late_attempts.load(Ordering::Relaxed) > 0
     }
 
     /// Runs a periodic call after the others, unless those are slow. Overlapping calls would keep
@@ -144,13 +201,16 @@ impl<T> Pool<T> {
         *self.lent.borrow() == 0 && self.idle_count() == 0
     }
 
-    /// Takes an idle connection. Shortly after a refused connection, waits for one.
+    /// Takes an idle connection. Shortly after a refused connection, or while one is late, waits
+    /// for a connection in use.
     async fn take_open(&self, is_refused: bool) -> Option<(T, Loan)> {
+        let paused_until = Instant::now() + RECONNECT_PAUSE;
         let mut shares_until = self.shares_until.lock().await;
         if is_refused {
             *shares_until = Some(Instant::now() + RECONNECT_PAUSE);
         }
-        if let Some(until) = shares_until.filter(|until| Instant::now() < *until) {
+        let until = (*shares_until).max(self.has_late_attempt().then_some(paused_until));
+        if let Some(until) = until.filter(|until| Instant::now() < *until) {
             let mut lent = self.lent.subscribe();
             let is_settled = |lent: &usize| *lent == 0 || self.idle_count() > 0;
             drop(timeout_at(until, lent.wait_for(is_settled)).await);
@@ -173,7 +233,7 @@ impl<T> Pool<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::future::ready;
+    use std::future::{pending, ready};
 
     use super::*;
 
@@ -183,7 +243,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_caller_gets_the_connection_in_use() {
-        let pool = Pool::default();
+        let pool = Arc::new(Pool::default());
         let (first, loan) = pool.take(|| ready(Ok(1))).await.unwrap();
         let returning = async { pool.put(first, loan) };
         let (second, ()) = tokio::join!(biased; pool.take(refused), returning);
@@ -191,8 +251,45 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn callers_share_the_connection_in_use_while_one_attempt_hangs() {
+        let pool = Arc::new(Pool::default());
+        pool.put(1, pool.loan());
+        let (attempts, begun) = (AtomicUsize::new(0), Instant::now());
+        let open = || {
+            attempts.fetch_add(1, Ordering::Relaxed);
+            pending()
+        };
+        let work = async || {
+            for _ in 0..20 {
+                let (connection, loan) = pool.take(open).await.unwrap();
+                sleep(BORROW_AFTER / 16).await;
+                pool.put(connection, loan);
+            }
+        };
+        tokio::join!(work(), work());
+        assert!(begun.elapsed() < 4 * BORROW_AFTER);
+        assert_eq!(attempts.into_inner(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_connection_serves_an_empty_pool_or_else_joins_it_later() {
+        let pool = Arc::new(Pool::default());
+        let open = |connection: u8| async move {
+            sleep(3 * BORROW_AFTER).await;
+            Ok(connection)
+        };
+        let (first, loan) = pool.take(|| open(1)).await.unwrap();
+        let returning = async { pool.put(first, loan) };
+        let (second, ()) = tokio::join!(biased; pool.take(|| open(2)), returning);
+        assert_eq!(second.unwrap().0, 1);
+        sleep(3 * BORROW_AFTER).await;
+        assert_eq!(pool.take(refused).await.unwrap().0, 2);
+        assert!(!pool.has_late_attempt());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn idle_connections_are_closed_except_for_the_reserve() {
-        let pool = Pool::default();
+        let pool = Arc::new(Pool::default());
         (1..=3).for_each(|connection| pool.put(connection, pool.loan()));
         pool.close_idle(Retention::ON_DEMAND);
         assert_eq!(pool.idle_count(), 3);
@@ -209,7 +306,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn periodic_calls_share_a_connection_unless_they_are_slow() {
         for (duration, connections) in [(PERIODIC_TURN_WAIT / 2, 1), (PERIODIC_TURN_WAIT * 2, 2)] {
-            let pool = Pool::default();
+            let pool = Arc::new(Pool::default());
             let call = async || {
                 let (connection, loan) = pool.take(|| ready(Ok(1))).await.unwrap();
                 tokio::time::sleep(duration).await;
@@ -222,7 +319,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_caller_fails_once_the_last_connection_is_gone() {
-        let pool = Pool::default();
+        let pool = Arc::new(Pool::default());
         let first = pool.take(|| ready(Ok(1))).await.unwrap();
         let (second, ()) = tokio::join!(biased; pool.take(refused), async { drop(first) });
         assert!(second.is_err() && pool.is_empty());

@@ -1,6 +1,7 @@
 //! A server that refuses the gateway's new connections, because it is full or the password has
 //! changed, and serves the open ones as before. Holders and other clients must not notice.
 
+mod hung;
 #[cfg(target_os = "linux")]
 mod idle;
 

@@ -96,7 +96,7 @@ pub struct Admin {
     roster: Arc<std::sync::Mutex<Roster>>,
     has_pin: AtomicBool,
     /// The server's connection limit, or 0 before the first connection.
-    max_connections: AtomicUsize,
+    max_connections: Arc<AtomicUsize>,
     target: Target,
     config: PostgresConfig,
     telemetry: Arc<Telemetry>,
@@ -110,7 +110,7 @@ impl Admin {
             passes: RememberedPasses::default(),
             roster: Arc::default(),
             has_pin: AtomicBool::new(false),
-            max_connections: AtomicUsize::new(0),
+            max_connections: Arc::default(),
             target,
             config: config.clone(),
             telemetry,

@@ -34,9 +34,9 @@ pub(crate) const OTHER_SERVER: &str = "this connection is not on the server that
 /// The gateway's own connections to the Redis server.
 pub struct Admin {
     /// The idle connections. Each of the three locks below allows one request at a time, so there
-    /// are at most three.
-    pool: Pool<Connected>,
-    pub(super) reader: Reader,
+    /// are at most three, unless logins are slow.
+    pool: Arc<Pool<Connected>>,
+    pub(super) reader: Arc<Reader>,
     /// The lock for requests that change the fence.
     changing: Mutex<()>,
     /// Admissions and releases that wait for the gateway's own Redis connection, so that they can
@@ -62,8 +62,8 @@ pub struct Admin {
 impl Admin {
     pub(crate) fn new(config: &RedisConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
         Admin {
-            pool: Pool::default(),
-            reader: Reader::default(),
+            pool: Arc::default(),
+            reader: Arc::default(),
             changing: Mutex::default(),
             queue: Queue::default(),
             looking: Mutex::default(),
@@ -167,10 +167,14 @@ impl Admin {
         answer
     }
 
-    async fn connect(&self) -> Result<Connected, CallError> {
-        let link = self.link().await?;
-        self.reader.follow(&link);
-        Ok(Connected::new(link, &self.config))
+    fn connect(&self) -> impl Future<Output = Result<Connected, CallError>> + use<> {
+        let (target, config) = (self.target.clone(), self.config.clone());
+        let reader = Arc::clone(&self.reader);
+        async move {
+            let link = Link::own_at(&target, &config).await?;
+            reader.follow(&link);
+            Ok(Connected::new(link, &config))
+        }
     }
 
     pub(super) async fn link(&self) -> Result<Link, CallError> {

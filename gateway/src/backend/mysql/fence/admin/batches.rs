@@ -161,19 +161,24 @@ impl Batching for Batches {
             return vec![Reply::Skipped; requests.len()];
         };
         let (sql, parameters) = ("call fence.admit_many(?, ?)", (lines(requests), boot));
-        let rows = self.links.call(&mut caller.link, sql, parameters.into());
-        match rows.await.and_then(|rows| first::<Vec<u8>>(&rows)) {
-            Ok(answers) => replies(&answers, requests.len()),
-            Err(error) => {
-                tracing::debug!(
-                    %error,
-                    "cannot admit several tickets in one batch; they are admitted one at a time \
-                     for a while, which is only slower"
-                );
-                caller.paused_until = Some(Instant::now() + MYSQL_BATCH_PAUSE);
-                vec![Reply::InDoubt; requests.len()]
+        // Batches keep no idle connection. If none opens soon, the requests use the open ones.
+        let (error, reply) = match Box::pin(self.links.reserve()).await {
+            Err(error) => (error, Reply::Skipped),
+            Ok(()) => {
+                let rows = self.links.call(&mut caller.link, sql, parameters.into());
+                match rows.await.and_then(|rows| first::<Vec<u8>>(&rows)) {
+                    Ok(answers) => return replies(&answers, requests.len()),
+                    Err(error) => (error, Reply::InDoubt),
+                }
             }
-        }
+        };
+        tracing::debug!(
+            %error,
+            "cannot admit several tickets in one batch; they are admitted one at a time for a \
+             while, which is only slower"
+        );
+        caller.paused_until = Some(Instant::now() + MYSQL_BATCH_PAUSE);
+        vec![reply; requests.len()]
     }
 }
 

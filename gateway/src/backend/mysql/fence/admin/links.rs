@@ -2,8 +2,8 @@
 //! broken connection's server thread is ended before a new connection is used, so no call in flight
 //! can take effect later.
 //!
-//! A [`Link`] orders calls, and takes any idle connection for each. So a server that refuses new
-//! connections is served over those that are open.
+//! A [`Link`] orders calls, and takes any idle connection for each. So a server on which new
+//! connections are refused or hang is served over the open ones.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -14,15 +14,17 @@ use mysql_async::{Conn, Error, Params, Row, ServerError};
 use super::{Admin, Thread};
 use crate::admission::lingering;
 use crate::backend::mysql::wire::connection::{
-    ask, connect, cut, driver_config, ends_connection, field, first, server_error,
+    ask, connect, cut, driver_config, ends_connection, field, first, no_row, server_error,
 };
 use crate::config::MysqlConfig;
-use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::limits::{ADMIN_CALL_TIMEOUT, BORROW_AFTER};
 use crate::net::pool::{Loan, Pool, Retention};
 use crate::net::upstream::CallError;
 
 /// The maximum number of attempts for one call of a stored procedure.
 const ATTEMPTS_MAX: usize = 3;
+
+const LATE: &str = "a new connection is still opening";
 
 const RETIRE: &str = "call fence.retire(?, ?)";
 
@@ -35,7 +37,7 @@ pub(super) struct Links {
     /// Whether the calls only read, so that a broken connection's thread need not be ended.
     only_reads: bool,
     /// The server's connection limit, or 0 before the first connection.
-    max_connections: AtomicUsize,
+    max_connections: Arc<AtomicUsize>,
 }
 
 /// A sequence of calls that take effect in order.
@@ -100,7 +102,7 @@ impl Links {
             config: config.clone(),
             pool: OnceLock::new(),
             only_reads: false,
-            max_connections: AtomicUsize::new(0),
+            max_connections: Arc::default(),
         }
     }
 
@@ -116,13 +118,18 @@ impl Links {
         Some(self.max_connections.load(Ordering::Relaxed)).filter(|it| *it > 0)
     }
 
-    /// Opens a connection if there is none, so that one is at hand when the server is full.
+    /// Opens a connection if there is none, so that one is at hand when the server is full. Does
+    /// not wait for a late one, which joins the pool when it opens.
     pub(super) async fn reserve(&self) -> Result<(), CallError> {
-        if self.pool().is_empty() {
-            let mut link = Link::default();
-            let live = self.take(&mut link).await?;
-            self.put(&mut link, live);
+        if !self.pool().is_empty() {
+            return Ok(());
+        } else if self.pool().has_late_attempt() {
+            return Err(self.broken(LATE.into()));
         }
+        let mut link = Link::default();
+        let taken = tokio::time::timeout(BORROW_AFTER, self.take(&mut link)).await;
+        let live = taken.map_err(|_| self.broken(LATE.into()))??;
+        self.put(&mut link, live);
         Ok(())
     }
 
@@ -216,7 +223,7 @@ impl Links {
     async fn take_after(&self, unanswered: Option<Thread>) -> Result<Live, CallError> {
         let mut retries = self.pool().idle_count();
         loop {
-            let ((mut conn, thread), loan) = self.pool().take(|| Box::pin(self.connect())).await?;
+            let ((mut conn, thread), loan) = self.pool().take(|| self.connect()).await?;
             let Some(Thread { connection, boot }) = unanswered else {
                 return Ok(Live { conn, thread, loan });
             };
@@ -229,38 +236,36 @@ impl Links {
         }
     }
 
-    async fn connect(&self) -> Result<(Conn, Thread), CallError> {
-        let mut conn = connect(driver_config(&self.config)).await?;
-        let connection = u64::from(conn.id());
-        if self.only_reads {
-            // No run has this nonce, so `fence.retire` ends nothing.
-            let boot = -1;
-            return Ok((conn, Thread { connection, boot }));
+    fn connect(&self) -> impl Future<Output = Result<(Conn, Thread), CallError>> + use<> {
+        let (config, only_reads) = (driver_config(&self.config), self.only_reads);
+        let max_connections = Arc::clone(&self.max_connections);
+        async move {
+            let mut conn = connect(config).await?;
+            let connection = u64::from(conn.id());
+            let boot = match only_reads {
+                // No run has this nonce, so `fence.retire` ends nothing.
+                true => -1,
+                false => identify(&mut conn, &max_connections).await?,
+            };
+            Ok((conn, Thread { connection, boot }))
         }
-        let identifying = async {
-            let sql = "select @@max_connections; call fence.identify(connection_id())";
-            let mut answer = conn.query_iter(sql).await?;
-            let limit = answer.next().await?;
-            while answer.next().await?.is_some() {}
-            let row = answer.next().await?;
-            answer.drop_result().await.map(|()| (limit, row))
-        };
-        let (limit, row) = identifying.await.map_err(|error| server_error(&error))?;
-        let most = limit.and_then(|row| field(&row, 0).ok());
-        self.max_connections
-            .store(most.unwrap_or(0), Ordering::Relaxed);
-        let boot = match &row {
-            Some(row) => field(row, 2)?,
-            None => {
-                return Err(self.broken(
-                    "fence.identify returned no row for the gateway's own connection; run `gateway \
-                     check`"
-                        .into(),
-                ));
-            }
-        };
-        Ok((conn, Thread { connection, boot }))
     }
+}
+
+/// Returns the nonce of the server's run, and stores the server's connection limit.
+async fn identify(conn: &mut Conn, max_connections: &AtomicUsize) -> Result<i64, CallError> {
+    let identifying = async {
+        let sql = "select @@max_connections; call fence.identify(connection_id())";
+        let mut answer = conn.query_iter(sql).await?;
+        let limit = answer.next().await?;
+        while answer.next().await?.is_some() {}
+        let row = answer.next().await?;
+        answer.drop_result().await.map(|()| (limit, row))
+    };
+    let (limit, row) = identifying.await.map_err(|error| server_error(&error))?;
+    let most = limit.and_then(|row| field(&row, 0).ok());
+    max_connections.store(most.unwrap_or(0), Ordering::Relaxed);
+    field(&row.ok_or_else(no_row)?, 2)
 }
 
 /// Whether two configurations have the same address, account and TLS. The password may differ,

@@ -1,15 +1,17 @@
 //! Opens, replaces and closes the gateway's own connections. Before a link uses another connection,
 //! it ends the backend of its previous one, so that no call in flight can take effect later.
 //!
-//! While the server refuses new connections, because it is full or the password has changed, a link
-//! borrows the connection of another one. Calls are pipelined, so they stay in order there too.
+//! While new connections hang, or the server refuses them because it is full or the password has
+//! changed, a link borrows the connection of another one. Calls are pipelined, so they stay in
+//! order there too.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, OnceCell};
-use tokio::time::{Instant, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row, Statement};
 
@@ -18,9 +20,16 @@ use super::{
 };
 use crate::backend::postgres::fence::incarnation::{self, Incarnation};
 use crate::config::PostgresConfig;
-use crate::limits::{ADMIN_CALL_TIMEOUT, ADMIN_CONNECTIONS_MAX, HOSTS_MAX, RECONNECT_PAUSE};
+use crate::limits::{
+    ADMIN_CALL_TIMEOUT, ADMIN_CONNECTIONS_MAX, BORROW_AFTER, HOSTS_MAX, RECONNECT_PAUSE,
+};
 use crate::net::pool::Retention;
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
+
+/// The round trips in which a link's callers must leave a borrowed connection: one to prepare a
+/// statement, one to run it, one to notice the answer, and one that finds the connection unused.
+const DRAIN_ROUNDS_MAX: usize = 4;
 
 /// The links to one server. `Admin::link` chooses one for each call.
 pub(super) struct Links {
@@ -45,6 +54,8 @@ pub(super) struct Link {
     pub(super) previous: Vec<Backend>,
     /// Set while the connection is borrowed: the time of the next attempt to open one.
     reopens_at: Option<Instant>,
+    /// The attempt to replace a borrowed connection.
+    opening: Option<Opening>,
     /// The time at which a caller last asked for the connection.
     used_at: Option<Instant>,
 }
@@ -58,11 +69,13 @@ pub(super) struct Connected {
 }
 
 /// The open connections of all links, with their backends.
-#[derive(Default)]
-struct Lenders(std::sync::Mutex<Vec<(Weak<Client>, Backend)>>);
+#[derive(Clone, Default)]
+struct Lenders(Arc<std::sync::Mutex<Vec<Lender>>>);
+
+type Lender = (Weak<Client>, Backend);
 
 impl Lenders {
-    fn open(&self) -> MutexGuard<'_, Vec<(Weak<Client>, Backend)>> {
+    fn open(&self) -> MutexGuard<'_, Vec<Lender>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|(client, _)| client.upgrade().is_some_and(|it| !it.is_closed()));
         all
@@ -71,6 +84,19 @@ impl Lenders {
     fn lend(&self) -> Option<(Connected, Backend)> {
         let (client, backend) = self.open().first().cloned()?;
         Some((Connected::new(client.upgrade()?, backend.server), backend))
+    }
+
+    /// Gives a new connection its time, and then lends one that answers. After a network failure,
+    /// the open connections may be the ones that hang.
+    async fn lend_later(&self) -> (Connected, Backend) {
+        loop {
+            sleep(BORROW_AFTER).await;
+            if let Some(lent) = self.lend()
+                && lent.0.client.batch_execute("").await.is_ok()
+            {
+                return lent;
+            }
+        }
     }
 }
 
@@ -88,6 +114,15 @@ impl Admin {
     /// borrow while the server is full.
     pub(crate) async fn close_idle(&self, newest: &Admin) {
         let retention = Retention::RESERVE.if_current(Arc::ptr_eq(self.links(), newest.links()));
+        // Only a link's next call would adopt a connection that has opened late.
+        for mut link in self.links().all.iter().filter_map(|it| it.try_lock().ok()) {
+            if link
+                .used_at
+                .is_some_and(|at| at.elapsed() >= retention.idle_max)
+            {
+                link.opening = None;
+            }
+        }
         let is_open = |link: &&Mutex<Link>| {
             let link = link.try_lock();
             link.is_ok_and(|link| link.connected.iter().any(|it| !it.client.is_closed()))
@@ -107,72 +142,135 @@ impl Admin {
         let mut link = link.lock().await;
         link.used_at = Some(Instant::now());
         link.connected.take_if(|it| it.client.is_closed());
-        if link.reopens_at.is_some_and(|at| at <= Instant::now()) {
+        if link.connected.is_some() && link.reopens_at.is_some_and(|at| at <= Instant::now()) {
             Box::pin(self.stop_borrowing(&mut link)).await;
         }
         if let Some(connected) = &link.connected {
             return Ok(Arc::clone(connected));
         }
+        link.opening = None;
+        let (mut opening, lenders) = (self.start_opening(), &self.links().lenders);
         let connecting = async {
-            let (opened, is_borrowed) = match self.connect().await {
-                Ok(opened) => (opened, false),
-                Err(error) => (self.links().lenders.lend().ok_or(error)?, true),
+            let (opened, reopens_at) = tokio::select! {
+                biased;
+                opened = opening.finish() => match opened {
+                    Ok(opened) => (opened, None),
+                    Err(error) => {
+                        let retry_at = Instant::now() + RECONNECT_PAUSE;
+                        (lenders.lend().ok_or(error)?, Some(retry_at))
+                    }
+                },
+                borrowed = lenders.lend_later() => (borrowed, Some(Instant::now())),
             };
             retire(&opened, &link.previous).await?;
-            Ok::<_, CallError>((opened, is_borrowed))
+            Ok::<_, CallError>((opened, reopens_at))
         };
-        let connected = timeout(ADMIN_CALL_TIMEOUT, connecting).await;
-        let (opened, is_borrowed) = connected.map_err(|_| CallError::Timeout)??;
-        link.reopens_at = is_borrowed.then(|| Instant::now() + RECONNECT_PAUSE);
+        let connected = timeout(ADMIN_CALL_TIMEOUT, Box::pin(connecting)).await;
+        let (opened, reopens_at) = connected.map_err(|_| CallError::Timeout)??;
+        link.reopens_at = reopens_at;
+        link.opening = Some(opening).filter(Opening::is_pending);
         Ok(link.adopt(opened))
     }
 
-    /// Replaces a borrowed connection if the server accepts a new one, and no call of this link can
-    /// still take effect on the borrowed one.
+    /// Replaces a borrowed connection once a new one is open, and no call of this link can still
+    /// take effect on the borrowed one. Never waits for the new one, which may hang.
     async fn stop_borrowing(&self, link: &mut Link) {
-        let Some(borrowed) = &link.connected else {
+        let opening = link.opening.get_or_insert_with(|| self.start_opening());
+        let Some(opened) = opening.outcome() else {
             return;
         };
-        let replacing = async {
-            let opened = self.connect().await.ok()?;
-            // The answer to an empty query follows the answers to all earlier calls. A caller that
-            // still has the connection may send another one.
-            let is_unused = Arc::strong_count(borrowed) == 1;
-            borrowed.client.batch_execute("").await.ok()?;
-            (is_unused && opened.0.server == borrowed.server).then_some(opened)
-        };
-        let opened = timeout(ADMIN_CALL_TIMEOUT, replacing).await.ok().flatten();
-        link.reopens_at = opened.is_none().then(|| Instant::now() + RECONNECT_PAUSE);
-        if let Some(opened) = opened {
+        link.opening = None;
+        link.reopens_at = Some(Instant::now() + RECONNECT_PAUSE);
+        if let (Ok(opened), Some(borrowed)) = (opened, &link.connected)
+            && opened.0.server == borrowed.server
+            && timeout(ADMIN_CALL_TIMEOUT, drain(borrowed)).await == Ok(true)
+            && !opened.0.client.is_closed()
+        {
+            link.reopens_at = None;
             link.adopt(opened);
         }
     }
 
-    async fn connect(&self) -> Result<(Connected, Backend), CallError> {
-        let mut driver_config = driver_config(&self.config);
-        let client = connect(&self.target, driver_config.options(SETTINGS)).await?;
-        let own = format!(
-            "select pg_backend_pid(), {}, current_setting('max_connections')::int",
-            incarnation::EXPRESSION
-        );
-        let own = client.query_one(&own, &[]).await;
-        let own = own.map_err(|error| server_error(&error))?;
-        let most = usize::try_from(get::<i32>(&own, 2)?).unwrap_or(0);
-        self.max_connections.store(most, Ordering::Relaxed);
-        let server = server_in(&own, 1)?;
-        let connected = Connected::new(Arc::new(client), server);
-        let pid: i32 = get(&own, 0)?;
-        let identity = connected.ask(Call::Identify, &[&pid]).await?;
-        let backend = Backend {
-            server,
-            pid,
-            started: get(&identity, 0)?,
-            port: get::<Option<i32>>(&identity, 2)?.unwrap_or(-1),
+    fn start_opening(&self) -> Opening {
+        let (target, mut config) = (self.target.clone(), driver_config(&self.config));
+        config.options(SETTINGS);
+        let lenders = self.links().lenders.clone();
+        let max_connections = Arc::clone(&self.max_connections);
+        let opening = async move {
+            let client = connect(&target, &config).await?;
+            let (connected, backend) = identify(client, &max_connections).await?;
+            let lender = (Arc::downgrade(&connected.client), backend);
+            lenders.open().push(lender);
+            Ok((connected, backend))
         };
-        let lender = (Arc::downgrade(&connected.client), backend);
-        self.links().lenders.open().push(lender);
-        Ok((connected, backend))
+        let mut task = JoinSet::new();
+        task.spawn_boxed(async {
+            let opened = timeout(ADMIN_CALL_TIMEOUT, opening).await;
+            opened.unwrap_or(Err(CallError::Timeout))
+        });
+        Opening(task)
     }
+}
+
+/// An attempt to open a connection. It runs in the background until this value is dropped.
+struct Opening(JoinSet<Result<(Connected, Backend), CallError>>);
+
+impl Opening {
+    async fn finish(&mut self) -> Result<(Connected, Backend), CallError> {
+        let joined = self.0.join_next().await.and_then(Result::ok);
+        joined.unwrap_or(Err(CallError::Timeout))
+    }
+
+    /// Takes the result, if the attempt has ended.
+    fn outcome(&mut self) -> Option<Result<(Connected, Backend), CallError>> {
+        Some(self.0.try_join_next()?.unwrap_or(Err(CallError::Timeout)))
+    }
+
+    /// Whether the result has not been taken yet.
+    fn is_pending(&self) -> bool {
+        !self.0.is_empty()
+    }
+}
+
+/// Finds a new connection's backend, and stores the server's connection limit.
+async fn identify(
+    client: Client,
+    max_connections: &AtomicUsize,
+) -> Result<(Connected, Backend), CallError> {
+    let own = format!(
+        "select pg_backend_pid(), {}, current_setting('max_connections')::int",
+        incarnation::EXPRESSION
+    );
+    let own = client.query_one(&own, &[]).await;
+    let own = own.map_err(|error| server_error(&error))?;
+    let most = usize::try_from(get::<i32>(&own, 2)?).unwrap_or(0);
+    max_connections.store(most, Ordering::Relaxed);
+    let server = server_in(&own, 1)?;
+    let connected = Connected::new(Arc::new(client), server);
+    let pid: i32 = get(&own, 0)?;
+    let identity = connected.ask(Call::Identify, &[&pid]).await?;
+    let backend = Backend {
+        server,
+        pid,
+        started: get(&identity, 0)?,
+        port: get::<Option<i32>>(&identity, 2)?.unwrap_or(-1),
+    };
+    Ok((connected, backend))
+}
+
+/// Waits for the end of a link's calls on a connection, and returns whether none can follow. The
+/// caller must hold the link, so that no further call begins.
+async fn drain(connected: &Arc<Connected>) -> bool {
+    for _ in 0..DRAIN_ROUNDS_MAX {
+        // The answer to an empty query follows the answers to all earlier calls. A caller that
+        // still has the connection may send another one.
+        let is_unused = Arc::strong_count(connected) == 1;
+        let is_answered = connected.client.batch_execute("").await.is_ok();
+        if is_unused || !is_answered {
+            return is_answered;
+        }
+    }
+    false
 }
 
 impl Link {
