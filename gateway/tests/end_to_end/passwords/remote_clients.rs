@@ -155,3 +155,37 @@ async fn mariadbs_socket_authentication_admits_only_local_clients() {
         Balancers::new(to_mysql_socket(&bed).with_server("allow_superusers = true")).await;
     assert_only_local(&bed, &balancers, user, "wrong").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_expired_password_is_changed_or_else_called_expired() {
+    let bed = MysqlBed::alone().await;
+    bed.sql("create user one identified by 'old', two identified by 'old' password expire")
+        .await;
+    let change = async |user: &str, tls: &str, gateway: &Running| {
+        let mut client = tokio::process::Command::new("mariadb");
+        client.args(["--no-defaults", "--connect-expired-password", tls]);
+        client.args(["--skip-ssl-verify-server-cert", "-h127.0.0.1", "-pold"]);
+        client.arg(format!("-P{}", gateway.address.port()));
+        let set = match is_mysql() {
+            true => "set password = 'new'",
+            false => "set password = password('new')",
+        };
+        let output = client.args(["-u", user, "-e", set]).output().await.unwrap();
+        let said = String::from_utf8(output.stderr).unwrap();
+        output.status.success().then_some(()).ok_or(said)
+    };
+    let by_tcp = Balancers::new(bed.settings()).await;
+    change("one", "--ssl", &by_tcp.remote).await.unwrap();
+
+    // The gateway must ask for the account if the client encrypts its password with MySQL's key, or
+    // if the socket may have accepted the client.
+    let asking = match is_mysql() {
+        true => by_tcp,
+        false => Balancers::new(to_mysql_socket(&bed)).await,
+    };
+    let said = change("two", "--skip-ssl", &asking.remote)
+        .await
+        .unwrap_err();
+    assert!(said.contains("password has expired. Change it"), "{said}");
+    change("two", "--skip-ssl", &asking.local).await.unwrap();
+}

@@ -276,6 +276,9 @@ pub(crate) async fn relay(
             let bytes = packet::packet(header.sequence.wrapping_sub(offset), &payload);
             send(&mut server, &bytes).await.map_err(quiet)?;
             proof.note_answer(payload.len());
+            if server_is_safe {
+                proof.note_secure_answer(&payload);
+            }
             is_asked = false;
         }
         let has_room = from_client.len() <= MYSQL_AUTHENTICATION_PACKET_BYTES_MAX + HEADER_BYTES;

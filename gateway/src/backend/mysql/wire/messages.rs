@@ -14,6 +14,7 @@ const UNKNOWN_STATEMENT: u16 = 1243;
 const DENIED: u16 = 1045;
 const HANDSHAKE: u16 = 1043;
 const INSECURE: u16 = 3159;
+const PASSWORD_EXPIRED: u16 = 1862;
 
 // `gateway verify` of any release recognises these two refusals by their texts, because other
 // causes have the same codes.
@@ -64,6 +65,8 @@ pub(crate) enum Unwelcome {
     Unencrypted,
     /// The client is on another machine, and the server has checked no secret of it.
     Unproven,
+    /// The client is on another machine, and an expired password hides how its account logs in.
+    PasswordExpired,
     Refusal(Refusal),
     /// The refusal of a login under a lock, or of one that needs a lock.
     Login(Refusal),
@@ -272,6 +275,13 @@ pub(crate) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
         Unwelcome::Unproven => {
             let text = format!("{UNPROVEN}, or could accept by its socket. {UNPROVEN_REMEDY}");
             (packet::error(sequence, DENIED, "28000", &text), text)
+        }
+        Unwelcome::PasswordExpired => {
+            let text = "this account's password has expired. Change it on the server itself, or \
+                        through the gateway from the gateway's machine; until then the gateway \
+                        cannot tell whether the server has checked a password";
+            let error = packet::error(sequence, PASSWORD_EXPIRED, "HY000", text);
+            (error, text.into())
         }
         Unwelcome::Refusal(why) => (refusal(sequence, why), why.to_string()),
         Unwelcome::Login(why) => {

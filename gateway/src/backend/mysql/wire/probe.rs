@@ -19,6 +19,16 @@ use crate::net::stream::Stream;
 const PLACE: &str = "select cast(concat(@@hostname, ':', @@port, '/', @@global.server_id, ' ', \
     connection_id()) as binary) limit 1";
 
+/// The error of MariaDB and MySQL for nearly any statement while the password is expired.
+const MUST_CHANGE_PASSWORD: u16 = 1820;
+
+/// The reason why the server has returned no value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unanswered {
+    PasswordExpired,
+    Other,
+}
+
 /// Returns whether the connection has this number on the server with this name, or `None` if the
 /// server refuses to say, as it does while the account's password is expired.
 pub(crate) async fn is_at(
@@ -29,14 +39,17 @@ pub(crate) async fn is_at(
 ) -> io::Result<Option<bool>> {
     let expected = [name, format!(" {connection}").as_bytes()].concat();
     let place = value(server, dialect, PLACE).await?;
-    Ok(place.map(|place| place == expected))
+    Ok(place.ok().map(|place| place == expected))
 }
 
-/// Returns the statement that would create the connection's account, or an empty text if the server
-/// refuses to say. An account needs no privilege to see its own.
-pub(super) async fn account(server: &mut Stream, dialect: Dialect) -> io::Result<String> {
+/// Returns the statement that would create the connection's account, or the server's refusal. An
+/// account needs no privilege to see its own.
+pub(super) async fn account(
+    server: &mut Stream,
+    dialect: Dialect,
+) -> io::Result<Result<String, Unanswered>> {
     let account = value(server, dialect, "show create user current_user()").await?;
-    Ok(String::from_utf8_lossy(&account.unwrap_or_default()).into_owned())
+    Ok(account.map(|it| String::from_utf8_lossy(&it).into_owned()))
 }
 
 /// Returns the connection's account as `user@host`, or `None` if the server refuses to say.
@@ -44,23 +57,28 @@ pub(crate) async fn current_user(
     server: &mut Stream,
     dialect: Dialect,
 ) -> io::Result<Option<Vec<u8>>> {
-    value(
-        server,
-        dialect,
-        "select cast(current_user() as binary) limit 1",
-    )
-    .await
+    let sql = "select cast(current_user() as binary) limit 1";
+    Ok(value(server, dialect, sql).await?.ok())
 }
 
-/// Returns the first value of a query's answer, or `None` after an error.
-async fn value(server: &mut Stream, dialect: Dialect, sql: &str) -> io::Result<Option<Vec<u8>>> {
+/// Returns the first value of a query's answer.
+async fn value(
+    server: &mut Stream,
+    dialect: Dialect,
+    sql: &str,
+) -> io::Result<Result<Vec<u8>, Unanswered>> {
     let _turn = ServerTurn::begin();
     let row = lingering::timeout(ADMIN_CALL_TIMEOUT, pin!(ask(server, dialect, sql))).await??;
-    Ok(Fields(&row).counted().map(<[u8]>::to_vec))
+    let first = |row: Vec<u8>| Fields(&row).counted().map(<[u8]>::to_vec);
+    Ok(row.and_then(|row| first(row).ok_or(Unanswered::Other)))
 }
 
-/// Returns the answer's row, which is empty after an error.
-async fn ask(server: &mut Stream, dialect: Dialect, sql: &str) -> io::Result<Vec<u8>> {
+/// Returns the answer's row.
+async fn ask(
+    server: &mut Stream,
+    dialect: Dialect,
+    sql: &str,
+) -> io::Result<Result<Vec<u8>, Unanswered>> {
     let query = packet::packet(0, &command::query(sql, dialect));
     server.write_all(&query).await?;
     server.flush().await?;
@@ -74,8 +92,14 @@ async fn ask(server: &mut Stream, dialect: Dialect, sql: &str) -> io::Result<Vec
         {
             Taken::More if is_row => row = payload,
             Taken::More | Taken::Next(_) => {}
-            Taken::Done(_) => return Ok(row),
-            Taken::Failed => return Ok(Vec::new()),
+            Taken::Done(_) => return Ok(Ok(row)),
+            Taken::Failed => {
+                let code = Fields(payload.get(1..).unwrap_or_default()).u16();
+                return Ok(Err(match code {
+                    Some(MUST_CHANGE_PASSWORD) => Unanswered::PasswordExpired,
+                    _ => Unanswered::Other,
+                }));
+            }
             Taken::File | Taken::Ask => {
                 return Err(io::Error::other(
                     "the server answered the gateway's query with a request for a file or a \

@@ -5,7 +5,7 @@
 use super::authentication::{SWITCH, WHOLE_PASSWORD};
 use super::messages::Unwelcome;
 use super::packet::Fields;
-use super::probe;
+use super::probe::{self, Unanswered};
 use super::response::Dialect;
 use crate::fence::refusal::Refusal;
 use crate::net::stream::Stream;
@@ -20,6 +20,8 @@ pub(crate) struct Proof {
     /// Whether the server has asked for the whole password. An empty one is then encrypted, and
     /// looks like any other.
     is_opaque: bool,
+    /// Whether the gateway has seen the whole password, and it was not empty.
+    has_password: bool,
 }
 
 impl Proof {
@@ -46,6 +48,13 @@ impl Proof {
         self.has_answer |= length > 1;
     }
 
+    /// Notes an answer on a secure connection, where a whole password comes in clear text, with a
+    /// zero byte at its end.
+    pub(crate) fn note_secure_answer(&mut self, payload: &[u8]) {
+        let password = payload.strip_suffix(b"\0").filter(|_| self.is_opaque);
+        self.has_password = password.is_some_and(|it| !it.is_empty() && !it.contains(&0));
+    }
+
     pub(crate) fn has_answer(self) -> bool {
         self.has_answer
     }
@@ -66,8 +75,13 @@ pub(crate) async fn require(
                 let reason = format!("cannot ask the server how this account logs in: {error}");
                 Unwelcome::Refusal(Refusal::Unavailable(reason))
             })?;
-            let is_proven = needs_secret(&account, is_by_socket);
-            is_proven.then_some(()).ok_or(Unwelcome::Unproven)
+            match account {
+                Ok(account) if needs_secret(&account, is_by_socket) => Ok(()),
+                // An expired account may have no password, so the client must have shown one.
+                Err(Unanswered::PasswordExpired) if proof.has_password => Ok(()),
+                Err(Unanswered::PasswordExpired) => Err(Unwelcome::PasswordExpired),
+                Ok(_) | Err(Unanswered::Other) => Err(Unwelcome::Unproven),
+            }
         }
         _ => Ok(()),
     }
@@ -108,6 +122,21 @@ mod tests {
         proof.note_request(b"\xfeclient_ed25519\0nonce");
         proof.note_answer(64);
         assert!(proof.has_answer());
+    }
+
+    #[test]
+    fn only_a_whole_password_that_is_not_empty_counts_as_shown() {
+        let is_shown = |request: &[u8], answer: &[u8]| {
+            let mut proof = Proof::begin(b"app\0\x04abcd");
+            proof.note_request(request);
+            proof.note_secure_answer(answer);
+            proof.has_password
+        };
+        assert!(is_shown(&WHOLE_PASSWORD, b"old\0"));
+        for empty in [&b""[..], b"\0", b"\0old\0", b"o", b"\x02"] {
+            assert!(!is_shown(&WHOLE_PASSWORD, empty), "{empty:?}");
+        }
+        assert!(!is_shown(b"\xfeauth_socket\0", b"old\0"));
     }
 
     #[test]
