@@ -1,30 +1,26 @@
 //! TLS towards clients and servers: loads certificates and keys from PEM files into rustls. The
 //! crypto provider is passed explicitly, so that no process-wide default matters.
 
+mod advice;
 pub(crate) mod chain;
 pub(crate) mod credentials;
+mod verifier;
 
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
-use rustls::pki_types::{
-    CertificateDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
-};
-use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
-    SignatureScheme,
-};
+use rustls::{CertificateError, ClientConfig, ServerConfig};
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use self::credentials::Reloaded;
+use self::verifier::Verifier;
 use crate::config::{TlsFiles, UpstreamTls};
 use crate::net::stream::Stream;
 use crate::net::wire::Wire;
@@ -42,6 +38,11 @@ fn unusable(file: &Path, reason: impl ToString) -> TlsError {
         file: file.to_path_buf(),
         reason: reason.to_string(),
     }
+}
+
+fn no_authorities() -> TlsError {
+    let reason = "no certificate authorities are configured: set `ca`";
+    unusable(Path::new("TLS"), reason)
 }
 
 fn provider() -> Arc<CryptoProvider> {
@@ -105,7 +106,7 @@ impl ResolvesServerCert for Reloaded<CertifiedKey> {
 /// The TLS settings of connections to a server.
 #[derive(Clone, Default)]
 pub(crate) struct Outgoing {
-    /// The server's authorities. Without them, any server is accepted.
+    /// The server's authorities, or its own certificate. Without them, any server is accepted.
     pub(crate) ca: Option<PathBuf>,
     pub(crate) checks_name: bool,
     /// The client certificate, for a server that asks for one.
@@ -155,7 +156,8 @@ impl Connector {
         wire: Wire,
     ) -> io::Result<Stream> {
         let connector = TlsConnector::from(self.config.current());
-        let stream = connector.connect(name.clone(), wire).await?;
+        let stream = connector.connect(name.clone(), wire).await;
+        let stream = stream.map_err(|error| advice::explain(error, name))?;
         Ok(Stream::Server(Box::new(stream)))
     }
 }
@@ -183,21 +185,11 @@ fn client_config(ca: Option<&Path>, checks_name: bool) -> Result<ClientConfig, T
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| unusable(ca.unwrap_or(Path::new("TLS")), e))?;
-    let builder = match ca
-        .map(credentials::authorities)
-        .transpose()?
-        .map(|(roots, _)| roots)
-    {
-        Some(roots) if checks_name => builder.with_root_certificates(roots),
-        roots => {
-            let provider = provider();
-            let verifier = Arc::new(AnyName { provider, roots });
-            builder
-                .dangerous()
-                .with_custom_certificate_verifier(verifier)
-        }
-    };
-    Ok(builder.with_no_client_auth())
+    let verifier = Arc::new(Verifier::new(ca, checks_name)?);
+    Ok(builder
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth())
 }
 
 /// Builds a connector that verifies the server against `ca`, and presents the client certificate
@@ -206,12 +198,7 @@ pub(crate) fn connector_as(
     ca: Option<&Path>,
     own: Option<&TlsFiles>,
 ) -> Result<Connector, TlsError> {
-    let ca = ca.ok_or_else(|| {
-        unusable(
-            Path::new("TLS"),
-            "no certificate authorities are configured: set `ca`",
-        )
-    })?;
+    let ca = ca.ok_or_else(no_authorities)?;
     Connector::new(Outgoing {
         ca: Some(ca.to_owned()),
         checks_name: true,
@@ -232,7 +219,7 @@ pub(crate) fn outgoing(
     let authorities = match mode {
         UpstreamTls::Disable => return Ok(None),
         UpstreamTls::Allow | UpstreamTls::Prefer | UpstreamTls::Require => None,
-        UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => ca,
+        UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => Some(ca.ok_or_else(no_authorities)?),
     };
     let name = server_name(host)?;
     let connector = Connector::new(Outgoing {
@@ -249,85 +236,6 @@ pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
         let reason = "not a valid host name for TLS";
         unusable(Path::new(host), reason)
     })
-}
-
-/// Accepts a certificate for any name, and checks that the server has its key. Without authorities
-/// the certificate is read without webpki, which knows version 3 only: `openssl x509 -req` makes
-/// version 1.
-#[derive(Debug)]
-struct AnyName {
-    provider: Arc<CryptoProvider>,
-    /// One of these authorities must have signed the certificate. `None` accepts any issuer.
-    roots: Option<RootCertStore>,
-}
-
-impl ServerCertVerifier for AnyName {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        if let Some(roots) = &self.roots {
-            let certificate = ParsedCertificate::try_from(end_entity)?;
-            let known = self.provider.signature_verification_algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(
-                &certificate,
-                roots,
-                intermediates,
-                now,
-                known,
-            )?;
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let certificate = read(cert)?;
-        let key = &certificate.public_key().subject_public_key.data;
-        // A TLS signature scheme may not name the curve, so accept the signature if any of the
-        // scheme's algorithms verifies it.
-        let known = self
-            .provider
-            .signature_verification_algorithms
-            .mapping
-            .iter();
-        let mut fitting = known.filter(|(scheme, _)| *scheme == dss.scheme);
-        let verifies = fitting.any(|(_, algorithms)| {
-            let mut algorithms = algorithms.iter();
-            algorithms.any(|one| one.verify_signature(key, message, dss.signature()).is_ok())
-        });
-        if verifies {
-            Ok(HandshakeSignatureValid::assertion())
-        } else {
-            Err(CertificateError::BadSignature.into())
-        }
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let certificate = read(cert)?;
-        let key = SubjectPublicKeyInfoDer::from(certificate.public_key().raw);
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature_with_raw_key(message, &key, dss, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
-    }
 }
 
 fn read<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, rustls::Error> {

@@ -3,6 +3,7 @@
 //!
 //! A gateway without TLS names the missing setting if its server demands TLS.
 
+mod certificates;
 mod defaults;
 
 use std::fs;
@@ -29,7 +30,7 @@ const VERIFIED: &str =
     "tls = 'verify-full'\nca = 'ca.pem'\ncertificate = 'own.pem'\nkey = 'own.key'";
 
 /// Two generations of a self-signed certificate. Each is the server's certificate, the gateway's
-/// client certificate, and the authority of both.
+/// client certificate, and the authority of both. webpki alone would refuse the old one.
 struct Generations {
     old: TlsFiles,
     new: TlsFiles,
@@ -40,7 +41,7 @@ impl Generations {
     fn new() -> Generations {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         Generations {
-            old: certificate(dirs[0].path()),
+            old: certificates::marked_as_authority(dirs[0].path()),
             new: certificate(dirs[1].path()),
             _dirs: dirs,
         }

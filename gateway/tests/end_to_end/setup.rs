@@ -68,7 +68,9 @@ fn wrong_flags_and_dry_runs_change_nothing(fleet: &Fleet, machine: &Machine) {
     assert_eq!(said.contains("Doctrine"), fleet.kind == Database::Postgres);
     // Only the exact name `localhost` counts as local, so this server is taken for a remote one.
     let remote = fleet.admin_url().replace("127.0.0.1", "LOCALHOST");
-    assert_says(&machine.setup_at(3, &remote, &[]), "--ca FILE");
+    let said = machine.setup_at(3, &remote, &[]);
+    assert_says(&said, "--ca FILE");
+    assert_says(&said, "without its name, ?");
     let several = remote.replace('@', "@127.0.0.1:1,");
     assert_says(&machine.setup_at(3, &several, &[]), "--ca FILE");
     let weaker = fleet.kind.choose(

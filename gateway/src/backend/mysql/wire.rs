@@ -12,3 +12,4 @@ pub(super) mod probe;
 pub(super) mod proof;
 pub(crate) mod response;
 pub(crate) mod statement;
+pub(crate) mod tunnel;

@@ -15,9 +15,10 @@ pub(super) fn require_verified_server(config: &Config) -> Result<(), Failure> {
         Err(ServeError::Unverified(error)) => Err(Failure {
             code: UNREACHABLE,
             message: format!(
-                "{}\nName the server's authorities in SSL_CERT_FILE. Or ask for less in the URL: \
-                 ?verify_ca=false encrypts without verifying the server, and ?require_ssl=false \
-                 does neither",
+                "{}\nName the server's authorities or its own certificate in SSL_CERT_FILE. Or ask \
+                 for less in the URL: ?verify_identity=false verifies the certificate without its \
+                 name, ?verify_ca=false encrypts without verifying the server, and \
+                 ?require_ssl=false does neither",
                 error.reason
             ),
         }),

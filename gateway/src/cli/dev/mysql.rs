@@ -14,7 +14,7 @@ use super::origin::{Existing, Origin};
 use crate::backend::mysql::administrator::account;
 use crate::backend::mysql::{connection, install, survey};
 use crate::cli::{CONFIG, Failure, output, report, runtime};
-use crate::config::{MysqlConfig, MysqlUrl};
+use crate::config::{MysqlConfig, MysqlUrl, UpstreamTls};
 
 /// The gateway's own account.
 pub(super) const ACCOUNT: &str = "fence_dev";
@@ -117,8 +117,7 @@ pub(super) async fn present(
         .user(Some(&administrator.user))
         .pass(administrator.password.as_ref());
     // If the login at the server uses TLS, the login through the gateway may need TLS too.
-    let tls = mysql_async::Opts::from(connection::driver_config(administrator));
-    let tls = tls.ssl_opts().map(|_| {
+    let tls = (administrator.tls != UpstreamTls::Disable).then(|| {
         let any = mysql_async::SslOpts::default().with_danger_accept_invalid_certs(true);
         any.with_danger_skip_domain_validation(true)
     });

@@ -344,9 +344,13 @@ impl<'a> Database<'a> {
     }
 
     fn tls_remedy(&self, error: &InstallError) -> Option<String> {
-        let (unverified, plain) = match self.server {
-            Server::Postgres(_) => ("sslmode=require", "sslmode=disable"),
-            Server::Mysql(_) => ("verify_ca=false", "require_ssl=false"),
+        let (any_name, unverified, plain) = match self.server {
+            Server::Postgres(_) => ("sslmode=verify-ca", "sslmode=require", "sslmode=disable"),
+            Server::Mysql(_) => (
+                "verify_identity=false",
+                "verify_ca=false",
+                "require_ssl=false",
+            ),
         };
         let is_of_tls = |it: &CallError| {
             it.is_tls_failure()
@@ -361,8 +365,9 @@ impl<'a> Database<'a> {
                 format!("--ca is NOT applied: see the note above, and run:\n{command}")
             }
             None => format!(
-                "Name the server's authorities with --ca FILE, and a host that its certificate \
-                 lists. Or ask for less in the URL: ?{unverified} encrypts without verifying the \
+                "Name the server's authorities or its own certificate with --ca FILE, and a host \
+                 that its certificate lists. Or ask for less in the URL: ?{any_name} verifies the \
+                 certificate without its name, ?{unverified} encrypts without verifying the \
                  server, and ?{plain} does neither"
             ),
         })

@@ -1,6 +1,6 @@
 //! The job's connection to MariaDB or MySQL, whose drivers spell their TLS settings in many ways.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use lockd_protocol::login::PREFIX;
 use mysql_async::prelude::Queryable as _;
@@ -10,8 +10,8 @@ use super::answer::{Error, ErrorKind, Server};
 use super::expiry;
 use super::url::JobUrl;
 use crate::backend::mysql::connection;
-use crate::backend::mysql::wire::certificates;
 use crate::backend::mysql::wire::messages::{CLIENT_UNSAFE, TLS_REQUIRED};
+use crate::backend::mysql::wire::{certificates, tunnel};
 use crate::config::{Endpoint, UpstreamTls, mysql_client_password, system_authorities};
 use crate::net::tls;
 use crate::net::upstream::Target;
@@ -40,8 +40,14 @@ pub(super) async fn open(url: &JobUrl, at: &Endpoint, user: &str) -> Result<Conn
         .user(Some(user))
         .pass(password(url))
         .db_name(url.get(&["dbname"]));
-    let tls = connection::tls_options(mode, ca.as_deref()).filter(|_| !is_socket);
-    let opened = match Conn::new(plain.clone().ssl_opts(tls)).await {
+    let opened = match is_socket {
+        true => Conn::new(plain.clone()).await,
+        false => {
+            let target = target(at, mode, ca.as_deref())?;
+            Box::pin(tunnel::connect(plain.clone(), &target)).await
+        }
+    };
+    let opened = match opened {
         Err(mysql_async::Error::Driver(DriverError::NoClientSslFlagFromServer))
             if mode == UpstreamTls::Prefer =>
         {
@@ -64,9 +70,7 @@ pub(super) async fn expiries(url: &JobUrl, at: &Endpoint) -> Result<Vec<String>,
     let Some(ca) = authorities(url, mode)? else {
         return Ok(Vec::new());
     };
-    let place = Location::Tcp(at.host.clone(), at.port);
-    let target = Target::new("MariaDB", place, &at.host, mode, Some(&ca));
-    let target = target.map_err(Error::settings)?.at(at.address);
+    let target = target(at, mode, Some(&ca))?;
     let password = password(url).unwrap_or_default();
     let presented = certificates::presented(&target, &url.user, &password).await;
     let presented = presented.map_err(|error| Error::new(ErrorKind::Other, error))?;
@@ -137,6 +141,12 @@ impl Connection {
     }
 }
 
+fn target(at: &Endpoint, mode: UpstreamTls, ca: Option<&Path>) -> Result<Target, Error> {
+    let place = Location::Tcp(at.host.clone(), at.port);
+    let target = Target::new("MariaDB", place, &at.host, mode, ca);
+    Ok(target.map_err(Error::settings)?.at(at.address))
+}
+
 fn password(url: &JobUrl) -> Option<String> {
     let own = url.get(&["password"]).map(str::to_owned);
     own.or_else(mysql_client_password)
@@ -192,8 +202,8 @@ fn login_error(error: mysql_async::Error) -> Error {
         // MySQL asks an unknown user for a random method of authentication.
         Driver(DriverError::UnknownAuthPlugin { .. }) => Error::new(ErrorKind::Denied, &error),
         _ if tls::is_cause_of(&error) => Error::settings(format!(
-            "{error}. Name the gateway's authority in ssl-ca, or write ssl-mode=REQUIRED for a \
-             gateway on loopback"
+            "{error}. Name the gateway's authority in ssl-ca. With ssl-mode=VERIFY_CA, its name is \
+             not checked. For a gateway on loopback, write ssl-mode=REQUIRED"
         )),
         Io(cause) => Error::new(ErrorKind::Unreachable, cause),
         _ => error.into(),

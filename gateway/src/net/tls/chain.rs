@@ -46,7 +46,8 @@ impl Certificate {
 }
 
 /// Returns the path from the first presented certificate to one of the authorities in a PEM text,
-/// including both ends. Without a valid path, returns the presented certificates.
+/// including both ends. Without a valid path, returns the presented certificates, or only the first
+/// if the text contains it.
 pub(crate) fn in_use(
     presented: &[CertificateDer<'_>],
     authorities: &[u8],
@@ -61,7 +62,10 @@ pub(crate) fn in_use(
     };
     let paths = paths(presented, &authorities, usage).into_iter().flatten();
     let best = paths.max_by_key(expiries);
-    best.unwrap_or_else(|| parse_all(presented))
+    best.unwrap_or_else(|| match presented {
+        [own, ..] if authorities.contains(own) => parse_all(std::slice::from_ref(own)),
+        _ => parse_all(presented),
+    })
 }
 
 fn paths(
@@ -156,6 +160,7 @@ mod tests {
         assert_eq!(years(&sent, &[&anchor, &renewed]), "3005 3006 3009");
         assert_eq!(years(&sent, &[&old]), "3005 3006 3001 3002");
         assert_eq!(years(&[&own], &[&old]), "3005");
+        assert_eq!(years(&sent, &[&own]), "3005");
         assert_eq!(years(&[], &[&old]), "");
     }
 

@@ -18,11 +18,12 @@ use crate::process::ServeError;
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{reason}\n\
-     A server on another machine is verified, unless [{section}] has `tls`. Add one of these \
-     lines there:\n\
-     ca = \"ca.pem\"    # verifies the server with the authorities in this file\n\
-     tls = \"require\"  # encrypts, and does not verify the server\n\
-     tls = \"disable\"  # does not encrypt"
+     A server on another machine is verified, unless [{section}] has `tls`. Add the first of \
+     these that works there:\n\
+     ca = \"ca.pem\"      # verifies the server with the certificates in this file\n\
+     tls = \"verify-ca\"  # together with `ca`: verifies the certificate, but not its name\n\
+     tls = \"require\"    # encrypts, and does not verify the server\n\
+     tls = \"disable\"    # does not encrypt"
 )]
 pub struct Unverified {
     pub(crate) reason: String,

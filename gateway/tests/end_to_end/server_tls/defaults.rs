@@ -70,6 +70,8 @@ impl Draft {
             for part in LINES.iter().chain([&section.as_str()]) {
                 assert!(said.contains(part), "{name}: {said}");
             }
+            let (stronger, _) = said.split_once(LINES[1]).unwrap();
+            assert!(stronger.contains("tls = \"verify-ca\""), "{name}: {said}");
         }
     }
 
@@ -164,6 +166,8 @@ async fn remote_mysql_is_verified_also_by_dev() {
     let dev = ["dev", "--listen=127.0.0.1:0", "--mysql", &url];
     let said = failure(3, Command::new(GATEWAY).args(dev));
     assert!(said.contains("?require_ssl=false"), "{said}");
+    let (stronger, _) = said.split_once("?verify_ca=false").unwrap();
+    assert!(stronger.contains("?verify_identity=false"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

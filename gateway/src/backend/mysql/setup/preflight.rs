@@ -1,7 +1,5 @@
 //! The checks that `gateway install` makes before it changes anything.
 
-use mysql_async::{Conn, Error, ServerError};
-
 use super::administrator::Administrator;
 use super::guard::{self, is_own_schema};
 use super::script::KEY_TYPES;
@@ -9,7 +7,6 @@ use super::script::{VERSION, VERSION_PREFIX, identifier};
 use crate::backend::mysql::fence::primary::{self, Settings};
 use crate::backend::mysql::wire::connection;
 use crate::config::MysqlConfig;
-use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::upstream::{CallError, InstallError};
 use crate::rules::{TableRule, rule_for};
 use crate::telemetry::findings::Finding;
@@ -180,14 +177,12 @@ async fn has_other_password(
     if config.password.is_none() || admin.rows::<i64>(sql, (&config.user,)).await?.is_empty() {
         return Ok(false);
     }
-    let connected = Conn::new(connection::driver_config(config));
-    match tokio::time::timeout(ADMIN_CALL_TIMEOUT, connected).await {
-        Ok(Ok(conn)) => {
+    match connection::connect(connection::driver_config(config)).await {
+        Ok(conn) => {
             connection::disconnect(conn).await;
             Ok(false)
         }
-        Ok(Err(Error::Server(ServerError { code, .. }))) => Ok(code == connection::ACCESS_DENIED),
-        _ => Ok(false),
+        Err(error) => Ok(error.has_code(connection::ACCESS_DENIED)),
     }
 }
 

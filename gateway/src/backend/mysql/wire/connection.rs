@@ -2,22 +2,22 @@
 //! and error messages. Knows nothing of the fence's procedures.
 
 use std::io::ErrorKind;
-use std::path::Path;
 use std::time::Duration;
 
 use mysql_async::prelude::{FromValue, Queryable};
 use mysql_async::{
-    BinaryProtocol, ClientIdentity, Conn, DriverError, Error, IoError, Opts, OptsBuilder, Params,
-    QueryResult, Row, SslOpts, Value,
+    BinaryProtocol, Conn, DriverError, Error, IoError, Opts, OptsBuilder, Params, QueryResult, Row,
+    Value,
 };
 
+use super::{authentication, tunnel};
 use crate::config::{MysqlConfig, UpstreamTls, current_password, machine_role};
 use crate::limits::{
     ADMIN_CALL_TIMEOUT, ADMIN_REPLY_BYTES_MAX, KEEPALIVE_IDLE, MARIADB_VERSION_MIN,
     MYSQL_VERSION_MIN,
 };
-use crate::net::tls::{self, credentials};
-use crate::net::upstream::CallError;
+use crate::net::tls::{self, TlsError};
+use crate::net::upstream::{CallError, Target};
 
 /// Session settings of the gateway's own connections, which override the server's defaults.
 const SETTINGS: [&str; 2] = [
@@ -29,11 +29,6 @@ const SETTINGS: [&str; 2] = [
     "set session transaction read write",
 ];
 
-/// A fake host name that turns name verification off. The driver ignores a wrong name only if
-/// rustls's error contains this word, which it no longer does by itself; but the error quotes the
-/// expected name.
-const ANY_NAME: &str = "NotValidForName";
-
 /// The errors that a missing account can get: access denied, no account for the host, a disabled
 /// method of authentication, and access denied without a password.
 const UNKNOWN_ACCOUNT: [u16; 4] = [ACCESS_DENIED, 1130, 1524, 1698];
@@ -44,27 +39,30 @@ pub(crate) const ACCESS_DENIED: u16 = 1045;
 /// The error code for a login without TLS under `require_secure_transport`.
 pub(crate) const INSECURE_TRANSPORT: u16 = 3159;
 
-/// Builds the login settings of the gateway's own account, with its current certificates. If a file
-/// has never been usable, the driver gets its path instead of its contents, and reports the error.
-pub(crate) fn driver_config(config: &MysqlConfig) -> OptsBuilder {
-    let tls = tls_options(config.tls, config.ca.as_deref());
-    let identity = config.identity.clone();
-    let identity = identity.map(|files| match credentials::identity(&files) {
-        Ok((_, [chain, key])) => ClientIdentity::new(chain.into(), key.into()),
-        Err(_) => ClientIdentity::new(files.certificate.into(), files.key.into()),
-    });
-    let tls = tls.map(|tls| tls.with_client_identity(identity));
+/// The settings of one login.
+pub(crate) struct DriverConfig {
+    opts: OptsBuilder,
+    target: Result<Target, TlsError>,
+}
+
+/// Builds the login settings of the gateway's own account, with its current certificates.
+pub(crate) fn driver_config(config: &MysqlConfig) -> DriverConfig {
+    let tls = match config.host.starts_with('/') {
+        true => UpstreamTls::Disable,
+        false => config.tls,
+    };
+    let target = authentication::target(config, tls);
+    let target = target.and_then(|it| it.with_identity(config.identity.as_ref()));
     let place = match config.host.starts_with('/') {
         true => OptsBuilder::default().socket(Some(config.host.clone())),
         false => OptsBuilder::default().ip_or_hostname(config.host.clone()),
     };
     let (file, at_start) = (config.password_file.as_deref(), config.password.as_deref());
-    place
+    let opts = place
         .tcp_port(config.port)
         .resolved_ips(config.address.map(|address| vec![address]))
         .user(Some(config.user.clone()))
         .pass(current_password(file, at_start))
-        .ssl_opts(tls)
         .prefer_socket(false)
         // Send keepalives, because a connection may be idle for days, and firewalls drop idle
         // connections.
@@ -74,42 +72,17 @@ pub(crate) fn driver_config(config: &MysqlConfig) -> OptsBuilder {
         // them.
         .max_allowed_packet(Some(16 * 1024 * 1024))
         .wait_timeout(Some(28_800))
-        .setup(SETTINGS.map(str::to_owned).to_vec())
+        .setup(SETTINGS.map(str::to_owned).to_vec());
+    DriverConfig { opts, target }
 }
 
-/// Translates a TLS mode and its authorities into the driver's settings.
-pub(crate) fn tls_options(mode: UpstreamTls, ca: Option<&Path>) -> Option<SslOpts> {
-    match mode {
-        UpstreamTls::Disable => None,
-        UpstreamTls::Allow | UpstreamTls::Prefer | UpstreamTls::Require => Some(
-            SslOpts::default()
-                .with_danger_accept_invalid_certs(true)
-                .with_danger_skip_domain_validation(true),
-        ),
-        UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => {
-            let any_name = mode == UpstreamTls::VerifyCa;
-            let authorities = ca.into_iter().map(|ca| match credentials::authorities(ca) {
-                Ok((_, [pem])) => pem.into(),
-                Err(_) => ca.to_path_buf().into(),
-            });
-            Some(
-                SslOpts::default()
-                    .with_root_certs(authorities.collect())
-                    .with_danger_skip_domain_validation(any_name)
-                    .with_danger_tls_hostname_override(any_name.then_some(ANY_NAME))
-                    .with_disable_built_in_roots(true),
-            )
-        }
-    }
-}
-
-pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
-    let opts = opts.into();
+pub(crate) async fn connect(config: DriverConfig) -> Result<Conn, CallError> {
+    let (opts, target) = (Opts::from(config.opts.clone()), config.target?);
     let address = format!("{}:{}", opts.ip_or_hostname(), opts.tcp_port());
     let hint = opts.user().and_then(machine_role::refusal_hint);
     crate::net::authentications::record();
-    let connecting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, Conn::new(opts));
-    match connecting.await {
+    let connecting = Box::pin(tunnel::connect(config.opts, &target));
+    match tokio::time::timeout(ADMIN_CALL_TIMEOUT, connecting).await {
         Ok(Ok(conn)) => Ok(conn),
         Ok(Err(Error::Server(it))) if UNKNOWN_ACCOUNT.contains(&it.code) => {
             Err(CallError::coded(&it.message, it.code).with_hint(hint))
@@ -154,7 +127,7 @@ pub(crate) async fn cut(conn: Conn) {
 
 /// Closes a connection gracefully.
 pub(crate) async fn disconnect(conn: Conn) {
-    if let Err(error) = conn.disconnect().await {
+    if let Err(error) = tunnel::disconnect(conn).await {
         tracing::debug!(
             %error,
             "one of the gateway's own connections did not close cleanly; no action is needed"
@@ -307,16 +280,21 @@ mod tests {
     use super::*;
     use crate::config::{Config, Upstream};
 
-    #[test]
-    fn an_idle_connection_is_kept_alive() {
-        let text = "listen = \"127.0.0.1:0\"\n[mysql]\nurl = \"mysql://gw:secret@db/shop\"\n\
-                    [[guard]]\ntable = \"orders\"\nlock = \"orders/%\"\n\
-                    [cell]\nclient_config = \"client.toml\"\n";
-        let config = Config::parse(Path::new("gateway.toml"), text).unwrap();
+    fn parse(url: &str) -> MysqlConfig {
+        let text = format!(
+            "listen = '127.0.0.1:0'\nmysql.url = '{url}'\ncell.client_config = 'client.toml'"
+        );
+        let config = Config::parse(Path::new("gateway.toml"), &text).unwrap();
         let Upstream::Mysql(config) = config.upstream else {
             panic!("not MariaDB")
         };
-        let opts = Opts::from(driver_config(&config));
+        config
+    }
+
+    #[test]
+    fn an_idle_connection_is_kept_alive() {
+        let config = parse("mysql://gw:secret@localhost/shop");
+        let opts = Opts::from(driver_config(&config).opts);
         assert_eq!(opts.tcp_keepalive(), Some(KEEPALIVE_IDLE));
     }
 
@@ -326,9 +304,10 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let port = socket.local_addr().unwrap().port();
-        let opts = OptsBuilder::default()
-            .ip_or_hostname("127.0.0.1")
-            .tcp_port(port);
-        assert!(connect(opts).await.unwrap_err().is_port_closed());
+        for tls in ["", "?require_ssl=true&verify_ca=false"] {
+            let config = parse(&format!("mysql://gw:secret@127.0.0.1:{port}/shop{tls}"));
+            let error = connect(driver_config(&config)).await.unwrap_err();
+            assert!(error.is_port_closed(), "{error}");
+        }
     }
 }
