@@ -70,8 +70,10 @@ fn damaged(error: &Error) -> String {
 pub(super) fn plain(pem: &[u8]) -> Result<String, String> {
     // Ignore invalid bytes, because certificate bundles may contain old comments in any encoding.
     let (text, _, _) = encoding_rs::UTF_8.decode(pem);
-    // PEM has no NUL bytes. They indicate a binary format such as DER, or UTF-16 text appended to
-    // a UTF-8 file, whose sections the parser would silently skip.
+    // MySQL ends the certificates and keys that it generates with a NUL byte.
+    let text = text.replace("-----\n\0", "-----\n");
+    // PEM has no other NUL bytes. They indicate a binary format such as DER, or UTF-16 text
+    // appended to a UTF-8 file, whose sections the parser would silently skip.
     if text.contains('\0') {
         let error = "is not PEM, which is text that begins with -----BEGIN: `openssl x509`, `pkey` \
                      and `pkcs12` convert other formats";
@@ -113,6 +115,7 @@ mod tests {
             indented.into_bytes(),
             old,
             format!("\u{feff}{CERTIFICATE}").repeat(2).into_bytes(),
+            format!("{CERTIFICATE}\0").repeat(2).into_bytes(),
             [&b"\xff\xfe"[..], &wide].concat(),
         ] {
             assert_eq!(certificates(&pem).map(|all| all.len()), Ok(2));
