@@ -75,6 +75,9 @@ pub const MYSQL_REMOVALS_MAX: usize = 200;
 /// default a server allows fewer for all its sessions together.
 pub const MYSQL_PREPARED_MAX: usize = 16 * 1024;
 
+/// Number of prepared statements for which a MariaDB session keeps room after it has closed them.
+pub(crate) const MYSQL_PREPARED_SPARE: usize = 16;
+
 /// Maximum number of schemas that are remembered as a MariaDB session's possible default, after
 /// failed changes.
 pub const MYSQL_SCHEMAS_MAX: usize = 16;

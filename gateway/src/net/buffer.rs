@@ -247,6 +247,17 @@ impl Buffer {
         self.is_enlarged() || !self.pieces.is_empty()
     }
 
+    /// Frees the memory that earlier injected bytes have needed.
+    pub(crate) fn trim(&mut self) {
+        self.ahead.shrink_to(FIRST_BUFFER_BYTES);
+    }
+
+    /// Returns the memory that is allocated for injected bytes.
+    #[cfg(test)]
+    pub(crate) fn injection_capacity(&self) -> usize {
+        self.ahead.capacity()
+    }
+
     /// Whether the buffer has room for more bytes.
     pub(crate) fn has_room(&self) -> bool {
         match self.is_enlarged() {

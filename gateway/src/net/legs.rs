@@ -222,6 +222,10 @@ impl Legs {
         {
             window.watch(cx, stream).map_err(End::ServerBroke)?;
         }
+        if !moved && allowed.at_rest {
+            up.trim();
+            down.trim();
+        }
         let Some(leave) = &mut self.leave else {
             return if moved {
                 Poll::Ready(Ok(()))
@@ -348,6 +352,7 @@ mod tests {
 
     use super::super::wire::Wire;
     use super::*;
+    use crate::limits::FIRST_BUFFER_BYTES;
 
     fn leg() -> (Stream, UnixStream) {
         let (ours, theirs) = UnixStream::pair().unwrap();
@@ -357,6 +362,29 @@ mod tests {
             .unwrap();
         let ours = tokio::net::UnixStream::from_std(ours).unwrap();
         (Stream::Plain(Wire::from(ours)), theirs)
+    }
+
+    #[tokio::test]
+    async fn a_session_at_rest_frees_the_memory_of_its_injected_bytes() {
+        let ((client, _client), (server, _server)) = (leg(), leg());
+        let mut legs = Legs::new(client, server);
+        let [mut up, mut down] = [(); 2].map(|()| Buffer::new(65536));
+        for buffer in [&mut up, &mut down] {
+            buffer.put_ahead(&[0; 40_000]);
+            buffer.sent(40_000);
+        }
+        for (at_rest, kept) in [(false, 40_000), (true, FIRST_BUFFER_BYTES)] {
+            let allowed = Allowed {
+                hear_client: true,
+                end_server: true,
+                at_rest,
+            };
+            let mut cx = Context::from_waker(std::task::Waker::noop());
+            let moved =
+                legs.poll_move(&mut cx, &mut up, &mut down, allowed, &mut Silent::default());
+            assert!(moved.is_pending());
+            assert_eq!([&up, &down].map(Buffer::injection_capacity), [kept; 2]);
+        }
     }
 
     #[tokio::test]

@@ -11,7 +11,7 @@ use crate::backend::mysql::wire::command::{
 };
 use crate::backend::mysql::wire::packet::{Fields, OK};
 use crate::backend::mysql::wire::statement::{qualifiers, used_schemas};
-use crate::limits::{MYSQL_PREPARED_MAX, MYSQL_SCHEMAS_MAX};
+use crate::limits::{MYSQL_PREPARED_MAX, MYSQL_PREPARED_SPARE, MYSQL_SCHEMAS_MAX};
 use crate::rules::matches_pattern;
 
 /// The tenants that one session uses. All names are in lower case, as some servers keep them.
@@ -80,6 +80,8 @@ impl Tenants {
             [CLOSE, ..] => {
                 self.prepared
                     .remove(&command.statement().unwrap_or_default());
+                self.prepared
+                    .shrink_to(2 * self.prepared.len() + MYSQL_PREPARED_SPARE);
                 None
             }
             _ => None,
@@ -112,7 +114,7 @@ impl Tenants {
 
     /// Forgets the prepared statements, after the server has reset the session.
     pub(super) fn reset(&mut self) {
-        self.prepared.clear();
+        self.prepared = HashMap::new();
     }
 
     fn of_text(&self, text: &[u8]) -> Vec<String> {
@@ -141,6 +143,16 @@ mod tests {
     fn read(payload: &[u8]) -> Command<'static> {
         let bytes = packet(0, payload).leak();
         Command::read(header(bytes).unwrap(), bytes, Dialect::default()).unwrap()
+    }
+
+    #[test]
+    fn closed_statements_give_their_memory_back() {
+        let mut tenants = Tenants::new(["tenant*".to_owned()].iter(), b"tenant_a");
+        let ids = || (0..1000_u32).map(u32::to_le_bytes);
+        ids().for_each(|id| tenants.prepared(&[&[OK][..], &id].concat()));
+        assert_eq!(tenants.prepared.len(), 1000);
+        ids().for_each(|id| tenants.sent(read(&[&[CLOSE][..], &id].concat())));
+        assert!(tenants.prepared.capacity() <= 2 * MYSQL_PREPARED_SPARE);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::packet::{Fields, HEADER_BYTES, Header, OK};
 use super::response::{Dialect, Response};
 use super::statement::{self, Effect, Verdict, effects, judge};
 use crate::admission::login::UserName;
-use crate::limits::{MYSQL_PREPARED_MAX, STATEMENT_LOOK_BYTES};
+use crate::limits::{MYSQL_PREPARED_MAX, MYSQL_PREPARED_SPARE, STATEMENT_LOOK_BYTES};
 
 // The codes of the commands, named as in the protocol's `COM_` constants.
 pub(crate) const QUIT: u8 = 0x01;
@@ -229,6 +229,8 @@ impl Prepared {
             }
             ([CLOSE, ..], Some(id)) => {
                 self.effects.remove(&id);
+                self.effects
+                    .shrink_to(2 * self.effects.len() + MYSQL_PREPARED_SPARE);
             }
             _ => {}
         }
@@ -247,5 +249,26 @@ impl Prepared {
         {
             self.effects.insert(*id, effect);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::mysql::wire::packet::{header, packet};
+
+    #[test]
+    fn closed_statements_give_their_memory_back() {
+        let send = |prepared: &mut Prepared, payload: &[u8]| {
+            let bytes = packet(0, payload);
+            let command = Command::read(header(&bytes).unwrap(), &bytes, Dialect::default());
+            prepared.sent(command.unwrap());
+        };
+        let (mut prepared, ids) = (Prepared::default(), || (0..1000_u32).map(u32::to_le_bytes));
+        send(&mut prepared, b"\x16select 1");
+        ids().for_each(|id| prepared.answered(&[&[OK][..], &id].concat()));
+        assert_eq!(prepared.effects.len(), 1000);
+        ids().for_each(|id| send(&mut prepared, &[&[CLOSE][..], &id].concat()));
+        assert!(prepared.effects.capacity() <= 2 * MYSQL_PREPARED_SPARE);
     }
 }
