@@ -1,6 +1,7 @@
 //! Every bound of the gateway, as a named constant with its unit. Each backend's own bounds are in
 //! a submodule.
 
+mod budget;
 mod http;
 mod mysql;
 mod postgres;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use lockd_fence::limits::TICKETS_PER_SESSION_MAX;
 pub use lockd_runtime::resolver::{ADDRESSES_PER_HOST_MAX, LOOKUP_PATIENCE};
 
+pub(crate) use self::budget::*;
 pub use self::http::*;
 pub use self::mysql::*;
 pub use self::postgres::*;

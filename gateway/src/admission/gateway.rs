@@ -26,6 +26,7 @@ use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{IDLE_SEARCH_PAUSE, PRIMARY_WAIT, SERVER_CONNECTIONS_ASSUMED};
 use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
+use crate::net::buffer::budget::Share;
 use crate::net::listen::{Entrance, Peer, Serving};
 use crate::net::phase::Phase;
 use crate::net::stream::Stream;
@@ -388,6 +389,11 @@ impl<S: Backend> Gateway<S> {
     /// Returns how long a client's request may wait for a stalled server.
     pub(crate) fn longest_wait(&self) -> Duration {
         self.stall_timeout.max(self.handshake_timeout)
+    }
+
+    /// Returns a new session's share of the memory for large messages.
+    pub(crate) fn share(&self) -> Share {
+        Share::new(self.admission_timeout).outwaiting(&self.primary, self.stall_timeout)
     }
 
     pub(super) fn patience(&self) -> Patience {

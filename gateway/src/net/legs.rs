@@ -99,7 +99,7 @@ pub(crate) struct Legs {
     /// written bytes.
     flush_client: bool,
     flush_server: bool,
-    /// The number of bytes that were read from the client or written to it.
+    /// The number of bytes that were read from the client, or written to either side.
     transferred: u64,
     leave: Option<Leave>,
 }
@@ -142,7 +142,8 @@ impl Legs {
         self.flush_server
     }
 
-    /// Returns the number of bytes that [`Legs::poll_move`] has moved from and to the client.
+    /// Returns the number of bytes that [`Legs::poll_move`] has read from the client, or written
+    /// to either side.
     pub(crate) fn transferred(&self) -> u64 {
         self.transferred
     }
@@ -282,7 +283,9 @@ impl Legs {
 
     /// Writes and flushes the approved input. Returns whether either has made progress.
     fn send_input(&mut self, cx: &mut Context<'_>, up: &mut Buffer) -> io::Result<bool> {
-        let mut moved = write(&mut self.server, cx, up)? > 0;
+        let count = write(&mut self.server, cx, up)?;
+        self.transferred += count as u64;
+        let mut moved = count > 0;
         self.flush_server |= moved;
         if self.flush_server {
             if let Some(window) = &mut self.window {

@@ -351,6 +351,13 @@ impl Relay {
         self.expected.transaction().status == Status::Outside && self.opening.is_none()
     }
 
+    /// Whether the server has begun a transaction that the next message continues, so that no
+    /// pooler lets that message wait for a backend.
+    fn keeps_backend(&self) -> bool {
+        let states = [self.expected.transaction(), self.expected.forecast()];
+        states.iter().all(|it| it.status != Status::Outside)
+    }
+
     /// Whether the client is idle in a transaction that the server should know more about. If that
     /// lasts, the shell calls [`Relay::end_pause`].
     pub(super) fn is_pausing(&self) -> bool {

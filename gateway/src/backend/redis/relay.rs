@@ -71,7 +71,7 @@ impl Relay {
             legs: Legs::new(client, server),
             from_client: FromClient::new(filter),
             backlog: Backlog::default(),
-            memory: Memory::new(session.gateway.admission_timeout),
+            memory: Memory::new(session.gateway.share()),
             from_server: FromServer::new(),
             session,
             sentinel,

@@ -88,7 +88,10 @@ async fn serve_client(
     service: Arc<Service>,
 ) {
     let values = Values::new(service.sweeping.timeout);
-    let answer = |request| service.answer(request, peer, &values);
+    let answer = |request| async {
+        let answer = service.answer(request, peer, &values).await;
+        values.meter(answer).await
+    };
     tokio::select! {
         biased;
         () = h1::serve(stream, phases, answer) => {}

@@ -1,8 +1,15 @@
 //! The budget for large messages. Each test has a gateway process, because the budget belongs to
 //! the process.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockd_testbed::forwarder::Forwarder;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use crate::common::raw::{Raw, msg, query};
 use crate::common::redis::{RedisBed, assert_code, command};
@@ -15,6 +22,12 @@ const MIB: usize = 1 << 20;
 
 /// The size of the budget.
 const BUDGET_MIB: usize = 96;
+
+/// The part of the budget that any message may use.
+const SHARED_MIB: usize = 64;
+
+/// The part of the budget that is reserved for small messages.
+const SMALL_MIB: usize = 16;
 
 /// Starts a gateway that waits for memory only briefly.
 async fn start(settings: GatewayConfig) -> Watched {
@@ -31,7 +44,7 @@ fn largest_query() -> Vec<u8> {
 /// exceed the budget. The sockets' buffers cannot take them, so each session then has its memory.
 async fn occupy(bed: &Bed, gateway: &Watched, bytes: &[u8]) -> Vec<Raw> {
     let mut sessions = Vec::new();
-    for _ in 0..=BUDGET_MIB / 16 {
+    for _ in 0..=SHARED_MIB / 16 {
         let mut session = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
         in_time(session.send(bytes)).await;
         sessions.push(session);
@@ -39,8 +52,9 @@ async fn occupy(bed: &Bed, gateway: &Watched, bytes: &[u8]) -> Vec<Raw> {
     sessions
 }
 
+/// Pads a statement, so that it is too long for the lanes of small messages.
 fn long(sql: &str) -> String {
-    format!("{sql} /*{}*/", " ".repeat(100_000))
+    format!("{sql} /*{}*/", " ".repeat(MIB))
 }
 
 #[tokio::test]
@@ -52,6 +66,11 @@ async fn a_postgres_statement_without_room_is_refused_and_not_run() {
     let blocked = occupy(&bed, &gateway, &[query(lock), largest_query()].concat()).await;
 
     let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+    // Neither a small message nor an open transaction waits for those sessions.
+    let small = format!("select 1 /*{}*/", " ".repeat(100_000));
+    let statements = [&small, "begin", &long("select 1"), "commit"];
+    assert_eq!(holder.run(&statements).await, "ok ok ok ok");
+
     let mut pooled = bed.raw(gateway.address).await;
     let write = |value| format!("update orders set v = '{value}' where id = 1");
     let messages = [write("small"), long(&write("large")), "select 1".into()].map(|it| query(&it));
@@ -79,6 +98,51 @@ async fn a_postgres_statement_without_room_is_refused_and_not_run() {
     drop((admin, blocked));
     let is_served = async || holder.attempt(&long(&write("large"))).await == "ok";
     until(is_served).await;
+}
+
+#[tokio::test]
+async fn a_postgres_statement_waits_for_slow_senders() {
+    const STEP_BYTES: usize = 64 * 1024;
+    const STEPS: usize = 14;
+    let bed = Bed::new().await;
+    let (gateway, query) = (start(bed.settings()).await, largest_query());
+    let (head, rest) = query.split_at(query.len() - STEPS * STEP_BYTES);
+    let mut senders = occupy(&bed, &gateway, head).await;
+    let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+    let uploads = async {
+        for step in rest.chunks(STEP_BYTES) {
+            for sender in &mut senders {
+                sender.send(step).await;
+            }
+            sleep(SHORT_TIMEOUT / 8).await;
+        }
+    };
+    let statement = long("select 1");
+    assert_eq!(tokio::join!(holder.attempt(&statement), uploads).0, "ok");
+}
+
+#[tokio::test]
+async fn a_postgres_statement_without_room_outwaits_a_stall() {
+    let bed = Bed::new().await;
+    let network = Forwarder::to(bed.server_address()).await.unwrap();
+    // The gateway needs up to five seconds to notice a stall.
+    let settings = bed
+        .settings_at(network.address)
+        .set("admission_timeout", "8s");
+    let gateway = Watched::start(settings.set("stall_timeout", "10m")).await;
+    let (admin, lock) = (bed.admin().await, "select pg_advisory_lock(1)");
+    admin.batch_execute(lock).await.unwrap();
+    let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
+    let lock = query("select pg_advisory_xact_lock(1)");
+    let _blocked = occupy(&bed, &gateway, &[lock, largest_query()].concat()).await;
+    network.line.cut();
+    let stall = async {
+        sleep(Duration::from_secs(11)).await;
+        network.line.heal();
+        drop(admin);
+    };
+    let statement = long("select 1");
+    assert_eq!(tokio::join!(holder.attempt(&statement), stall).0, "ok");
 }
 
 #[tokio::test]
@@ -110,8 +174,8 @@ async fn parallel_redis_commands_of_unannounced_length_all_run_in_bounded_memory
     };
     let (before, key) = (peak_mib(), "k".repeat(MIB / 4));
     let exists = command(&[&["EXISTS"][..], &[key.as_str(); 16]].concat());
-    let exists = std::sync::Arc::new(exists);
-    let mut asking = tokio::task::JoinSet::new();
+    let exists = Arc::new(exists);
+    let mut asking = JoinSet::new();
     let mut clients = Vec::new();
     for _ in 0..80 {
         clients.push((bed.app(gateway.address).await, exists.clone()));
@@ -136,7 +200,7 @@ async fn a_stalled_redis_sender_makes_room_for_a_waiting_one() {
     let gateway = start(bed.settings()).await;
     let set = command(&["SET", "free:1", &"v".repeat(31 * MIB)]);
     let mut stalled = Vec::new();
-    for _ in 0..=BUDGET_MIB / 31 {
+    for _ in 0..=SHARED_MIB / 31 {
         let mut client = bed.app(gateway.address).await;
         in_time(client.send(&set[..set.len() - 2])).await;
         stalled.push(client);
@@ -166,13 +230,21 @@ async fn a_redis_command_without_room_is_refused_and_fails_its_transaction() {
     // The gateway keeps a guarded write until the earlier commands have been answered.
     let set = command(&["SET", "orders:1", &"v".repeat(31 * MIB)]);
     let mut blocked = Vec::new();
-    for _ in 0..=BUDGET_MIB / 31 {
+    for _ in 0..=SHARED_MIB / 31 {
         let mut client = holder().await;
         client.send(&command(&["BLPOP", "free:none", "0"])).await;
         in_time(client.send(&set)).await;
         blocked.push(client);
     }
     let mut holder = holder().await;
+    // The gateway needs more than 1 MiB for the second command and the list of its words.
+    let (value, keys) = ("v".repeat(MIB - 100), vec!["k"; 80_000]);
+    assert_eq!(
+        holder.ask(&["SET", "orders:4", &value, "EX", "60"]).await,
+        "+OK"
+    );
+    assert_eq!(holder.ask(&[&["EXISTS"][..], &keys].concat()).await, ":0");
+
     assert_eq!(holder.ask(&["MULTI"]).await, "+OK");
     assert_eq!(holder.ask(&["SET", "orders:2", "a"]).await, "+QUEUED");
     let said = holder.ask(&["SET", "orders:3", &"v".repeat(4 * MIB)]).await;
@@ -188,6 +260,41 @@ async fn a_redis_command_without_room_is_refused_and_fails_its_transaction() {
 }
 
 #[tokio::test]
+async fn redis_pipelines_beyond_the_budget_all_finish_and_delay_no_small_command() {
+    let bed = RedisBed::in_data(&[]).await;
+    let gateway = Watched::start(bed.settings()).await;
+    let (mut bystander, value) = (bed.app(gateway.address).await, "v".repeat(MIB / 2));
+    let set = ["SET", "free:1", &value];
+    assert_eq!(bystander.ask(&set).await, "+OK");
+    // The gateway answers the forbidden write itself, once the client has read the earlier replies.
+    let gets = command(&["GET", "free:1"]).repeat(32);
+    let writes = [command(&["SET", "orders:1", "v"]), command(&set).repeat(80)];
+    let pipeline = Arc::new([gets, writes.concat(), command(&["ECHO", "end"])].concat());
+    let (sent, may_read) = (watch::Sender::new(false), watch::Sender::new(false));
+    let mut pipelines = JoinSet::new();
+    for _ in 0..4 {
+        let (mut client, pipeline) = (bed.app(gateway.address).await, pipeline.clone());
+        let (sent, mut may_read) = (sent.clone(), may_read.subscribe());
+        pipelines.spawn(async move {
+            client.send(&pipeline).await;
+            sent.send_replace(true);
+            may_read.wait_for(|it| *it).await.unwrap();
+            let mut written = 0;
+            loop {
+                match client.reply().await.as_str() {
+                    "$end" | "closed" => return written,
+                    reply => written += usize::from(reply == "+OK"),
+                }
+            }
+        });
+    }
+    in_time(sent.subscribe().wait_for(|it| *it)).await.unwrap();
+    assert_eq!(bystander.ask(&set).await, "+OK");
+    may_read.send_replace(true);
+    assert_eq!(pipelines.join_all().await, [80; 4]);
+}
+
+#[tokio::test]
 async fn a_stalled_upload_to_the_store_makes_room_for_a_waiting_one() {
     let settings = store_settings().with("guard = [{ key = 'k', lock = 'job' }]");
     let (gateway, ticket) = (start(settings).await, ticket("job", 5));
@@ -196,7 +303,7 @@ async fn a_stalled_upload_to_the_store_makes_room_for_a_waiting_one() {
          Expect: 100-continue\r\n\r\n"
     );
     let mut stalled = Vec::new();
-    for _ in 0..=BUDGET_MIB {
+    for _ in 0..=SHARED_MIB + SMALL_MIB {
         let mut stream = TcpStream::connect(gateway.address).await.unwrap();
         stream.write_all(head.as_bytes()).await.unwrap();
         // The gateway asks for the body once it has the memory.

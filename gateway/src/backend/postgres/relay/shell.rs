@@ -26,7 +26,7 @@ use crate::limits::{
     HOLD_CLOSE_TIMEOUT, IDLE_TRANSACTION_PAUSE, RELAY_BUFFER_BYTES, TRANSACTION_TICKETS_MAX,
 };
 use crate::net::buffer::Buffer;
-use crate::net::buffer::budget::{Need, Share, Shortage};
+use crate::net::buffer::budget::{Claim, Need, Share, Shortage};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 use crate::telemetry::Consequence;
@@ -86,7 +86,7 @@ impl Shell {
         Shell {
             legs: Legs::new(client, server).tolerating_closed_window(),
             hold: InputHold::default(),
-            share: Share::new(session.gateway.admission_timeout),
+            share: session.gateway.share(),
             relay,
             session,
             cancels: Watch::new(&authenticated.cancel_key),
@@ -210,12 +210,17 @@ impl Shell {
     /// Adjusts the session's share of memory. Returns whether the message of `wanted` bytes has
     /// just got its room, or has been refused.
     fn settles_room(&mut self, cx: &mut Context<'_>, wanted: usize) -> Result<bool, End> {
+        let is_in_transaction = self.relay.keeps_backend();
         let Relay { up, down, .. } = &mut self.relay;
         if !up.exceeds_capacity() && self.share.held() > 0 {
             self.share.shrink_to(0);
         }
         let need = Need {
-            bytes: wanted.max(self.share.held()),
+            claim: Claim {
+                is_in_transaction,
+                ..Claim::whole(wanted.max(self.share.held()))
+            },
+            is_held: self.legs.holds_input,
             awaits_client: up.is_enlarged() && up.has_room() || !down.all_sent(),
             transferred: self.legs.transferred(),
         };

@@ -11,6 +11,7 @@ use crate::backend::redis::wire::request::{Reader, Request, Unreadable};
 use crate::backend::redis::wire::resp::{HEADER_BYTES_MAX, first_line, number, pass_line};
 use crate::limits::{COMMAND_LOOK_BYTES, RELAY_BUFFER_BYTES};
 use crate::net::buffer::Buffer;
+use crate::net::buffer::budget::Size;
 
 /// Most arguments that the server takes in one command.
 const ARGUMENTS_MAX: i64 = i32::MAX as i64;
@@ -173,6 +174,12 @@ impl FromClient {
     /// Returns the memory that a large command takes while it is being read.
     pub(crate) fn footprint(&self) -> usize {
         self.requests.as_ref().map_or(0, |it| it.reader.footprint())
+    }
+
+    /// Returns the size of the last command that has needed memory.
+    pub(crate) fn size(&self) -> Size {
+        let requests = self.requests.as_ref();
+        requests.map_or(Size::Small, |it| it.reader.size())
     }
 
     /// Whether the buffer has more than the commands that the relay has taken.

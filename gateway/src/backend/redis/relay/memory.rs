@@ -2,14 +2,13 @@
 //! the copy of a transaction, and the backlog.
 
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use super::backlog::Backlog;
 use super::guarded::Transaction;
 use super::{Relay, refused};
 use crate::backend::redis::wire::request::Reader;
 use crate::fence::refusal::Refusal;
-use crate::net::buffer::budget::{Need, Share, Shortage};
+use crate::net::buffer::budget::{Claim, Need, Share, Shortage, Size};
 use crate::net::legs::End;
 
 /// A connection's share of the budget, and its use.
@@ -30,9 +29,9 @@ enum Event {
 }
 
 impl Memory {
-    pub(super) fn new(timeout: Duration) -> Memory {
+    pub(super) fn new(share: Share) -> Memory {
         Memory {
-            share: Share::new(timeout),
+            share,
             commands: 0,
             awaited: None,
             shortage: None,
@@ -41,20 +40,9 @@ impl Memory {
 }
 
 impl Relay {
-    /// Gives back the memory of the commands that have been sent. A transaction loses its copy
-    /// rather than wait for memory, because the copy is rarely needed.
+    /// Gives back the memory of the commands that have been sent.
     pub(super) fn count_memory(&mut self) {
-        let others = self.from_client.footprint() + self.backlog.footprint(false);
-        if let Some(transaction) = &mut self.connection.transaction
-            && !self
-                .memory
-                .share
-                .try_grow_to(others + transaction.footprint())
-        {
-            transaction.forget_commands();
-        }
-        self.memory.commands = self.from_client.footprint() + self.transaction_footprint();
-        self.memory.share.shrink_to(self.needed_memory(false));
+        self.count_with_command(self.from_client.footprint());
     }
 
     /// Relays until more of the client's input may have arrived.
@@ -72,8 +60,8 @@ impl Relay {
 
     /// Lets the command that is being read grow to `bytes`, or refuses it.
     pub(super) async fn await_room(&mut self, bytes: usize) -> Result<(), End> {
-        self.memory.commands = bytes + self.transaction_footprint();
-        while self.memory.share.held() < self.needed_memory(false) {
+        self.count_with_command(bytes);
+        while self.memory.share.held() < self.claim(false).bytes {
             if let Err(shortage) = self.move_towards(Event::Room).await? {
                 self.from_client.resume(Reader::skip);
                 self.count_memory();
@@ -95,8 +83,9 @@ impl Relay {
                 || self.from_server.has_answered(self.from_client.commands())
         };
         let need = Need {
-            bytes: self.needed_memory(reads_ahead),
+            claim: self.claim(reads_ahead),
             awaits_client: is_unread || self.memory.awaited == Some(Event::Input) && is_its_turn(),
+            is_held: false,
             transferred: self.legs.transferred(),
         };
         match self.memory.share.poll(cx, need) {
@@ -106,7 +95,7 @@ impl Relay {
                 Poll::Ready(Ok(()))
             }
             Poll::Ready(Err(shortage)) => Poll::Ready(Err(self.end_for(shortage))),
-            Poll::Pending if reads_ahead && need.bytes <= self.memory.share.held() => {
+            Poll::Pending if reads_ahead && need.claim.bytes <= self.memory.share.held() => {
                 let read = self.backlog.read(&mut self.legs.client, cx);
                 match read.map_err(End::ClientBroke)? {
                     true => Poll::Ready(Ok(())),
@@ -142,8 +131,40 @@ impl Relay {
         End::Dismissed(reason)
     }
 
-    fn needed_memory(&self, reads_ahead: bool) -> usize {
-        self.memory.commands + self.backlog.footprint(reads_ahead)
+    /// Counts the memory, with `bytes` for the command that is being read. A transaction loses
+    /// its copy rather than wait for memory, because the copy is rarely needed.
+    fn count_with_command(&mut self, bytes: usize) {
+        self.memory.commands = bytes + self.transaction_footprint();
+        let claim = self.claim(false);
+        if let Some(transaction) = &mut self.connection.transaction
+            && transaction.footprint() > 0
+            && !self.memory.share.try_grow_to(claim)
+        {
+            transaction.forget_commands();
+            self.memory.commands = bytes;
+        }
+        let needed = self.claim(false).bytes;
+        self.memory.share.shrink_to(needed);
+    }
+
+    fn claim(&self, reads_ahead: bool) -> Claim {
+        let backlog = self.backlog.footprint(reads_ahead);
+        let bytes = self.memory.commands + backlog;
+        let is_pipelined = || !self.from_server.has_answered(self.from_client.commands());
+        let size = match self.from_client.size() {
+            // A backlog begins only when the sockets' buffers are full.
+            _ if backlog > 0 => Size::Large,
+            _ if self.transaction_footprint() > 0 => Size::of(bytes, false),
+            // A command behind unread replies may keep its memory while it waits for a backlog.
+            Size::Small if bytes > 0 && is_pipelined() => Size::Undecided,
+            size => size,
+        };
+        Claim {
+            bytes,
+            size,
+            // Redis runs a transaction only at its `EXEC`, so no other connection waits for it.
+            is_in_transaction: false,
+        }
     }
 
     fn transaction_footprint(&self) -> usize {

@@ -15,9 +15,16 @@ use crate::limits::{
     RELAY_BUFFER_BYTES, REQUEST_BYTES_MAX, REQUEST_WORDS_MAX,
 };
 use crate::net::buffer::Buffer;
+use crate::net::buffer::budget::Size;
 
 /// Spare room behind a long argument, so that options such as `EX 60` need no further allocation.
 const SPARE_BYTES: usize = 1024;
+
+/// The most words behind a long argument that are taken for short options, as in `NX GET EX 60`.
+const OPTION_WORDS_MAX: usize = 4;
+
+/// The encoding of the shortest word.
+const EMPTY_WORD: &str = "$0\r\n\r\n";
 
 /// A client's Redis command that has been read completely. Its clones share its bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,6 +63,8 @@ pub(crate) struct Reader {
     room: usize,
     /// The length for which [`Unreadable::NeedsRoom`] has asked.
     wanted: usize,
+    /// The command's size, as far as it was known at that request.
+    size: Size,
     /// Whether the current command is read without being kept.
     is_skipping: bool,
     /// The number of the current command's arguments whose header has not arrived yet.
@@ -163,6 +172,11 @@ impl Reader {
         }
     }
 
+    /// Returns the size of the command for which [`Unreadable::NeedsRoom`] has last asked.
+    pub(crate) fn size(&self) -> Size {
+        self.size
+    }
+
     /// Allocates the memory for which [`Unreadable::NeedsRoom`] has asked.
     pub(crate) fn enlarge(&mut self) {
         let Partial { bytes, words } = &mut self.partial;
@@ -260,6 +274,9 @@ impl Reader {
         // Grow by half, so that a command with many arguments is copied only a few times.
         let grown = (self.room + self.room / 2).min(REQUEST_BYTES_MAX);
         self.wanted = total.max(grown) + SPARE_BYTES;
+        let following = self.words_due.saturating_sub(1);
+        let shortest = total + following * EMPTY_WORD.len();
+        self.size = Size::of(shortest, following <= OPTION_WORDS_MAX);
         let words = self.partial.words.len() + self.words_due;
         Err(Unreadable::NeedsRoom(footprint(self.wanted, words)))
     }
