@@ -471,17 +471,11 @@ impl Starter {
     }
 
     async fn install_by_program(&self, admin_url: &str) -> Result<(), UpstreamError> {
-        const PREPARED: &str = "--backups-prepared";
-        let command = || {
-            let mut command = tokio::process::Command::new(&self.program);
-            command.arg("install").kill_on_drop(true);
-            command
-        };
-        // The database is the test's own, and has no backups. Release 0.10.0 lacks this flag.
-        let help = command().arg("--help").output().await;
-        let has_flag = help.is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains(PREPARED));
-        let mut install = command();
-        install.args(has_flag.then_some(PREPARED));
+        let mut install = tokio::process::Command::new(&self.program);
+        // The database is the test's own, and has no backups.
+        install
+            .args(["install", "--backups-prepared"])
+            .kill_on_drop(true);
         install.args(["--admin", admin_url, "--config"]);
         let output = install.arg(self.config()).output().await;
         let reason = match output {

@@ -16,8 +16,7 @@ pub(super) fn of_handover(
     let (at, next) = (&first.endpoint, &next.endpoint);
     match (late_query, late_login) {
         (_, Ok(())) => Err(failed(format!(
-            "{at} accepts a holder that has lost its lock. If it is a gateway of 0.10.0 with \
-             policy = \"observe\", upgrade it. Otherwise run `gateway check` for it"
+            "{at} accepts a holder that has lost its lock. Run `gateway check` for it"
         ))),
         (Ok(()), _) => Err(failed(format!(
             "the old connection at {at} still works after a successor's login at {next}. All \
