@@ -18,6 +18,7 @@ const TURNED_OFF: &str = "`failover` is now off by default";
 tests!(Postgres, Mysql as in_mysql:
     the_first_replica_turns_failover_on_for_open_sessions_and_later_gateways,
     failover_is_on_until_an_upgrade_says_that_it_is_off,
+    an_upgrade_after_a_downgrade_says_that_failover_is_off,
 );
 
 async fn the_first_replica_turns_failover_on_for_open_sessions_and_later_gateways(kind: Database) {
@@ -97,6 +98,13 @@ async fn failover_is_on_until_an_upgrade_says_that_it_is_off(kind: Database) {
     fixture.sql(blind).await;
     until(async || gateway.log().matches(IN_DOUBT).count() == 2).await;
     holder.run(WRITE).await;
+}
+
+async fn an_upgrade_after_a_downgrade_says_that_failover_is_off(kind: Database) {
+    let fixture = logging_server(kind).await;
+    downgrade_to_0_11_0(&fixture).await;
+    let said = install(&fixture, &defaults(&fixture));
+    assert!(said.contains(TURNED_OFF), "{said}");
 }
 
 #[tokio::test]
@@ -198,6 +206,10 @@ async fn replica_of(primary: &Fixture) -> Server {
 /// Replaces the fence by the last one that does not record replicas.
 async fn install_release_0_11_0(fixture: &Fixture) {
     fixture.uninstall_fence().await;
+    downgrade_to_0_11_0(fixture).await;
+}
+
+async fn downgrade_to_0_11_0(fixture: &Fixture) {
     if fixture.kind == Database::Postgres {
         let script = include_str!("../released/postgres_0.11.0.sql");
         fixture

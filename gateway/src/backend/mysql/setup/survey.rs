@@ -2,6 +2,7 @@
 //! and the user and TLS that jobs need. Changes nothing.
 
 use lockd_protocol::types::Token;
+use mysql_async::Row;
 
 use super::administrator::Administrator;
 use super::preflight::{self, GUARDED};
@@ -27,6 +28,9 @@ const PATTERNS: &str = "select 1 from mysql.db d \
 
 const TABLES: &str =
     "select table_name from information_schema.tables where table_schema = 'fence'";
+
+/// The first revision of the fence that records a replica.
+const RECORDS_REPLICAS_FROM: u32 = 6;
 
 /// Counts the readers of the binary log. `SHOW REPLICAS` would need a further right.
 const LOG_READERS: &str =
@@ -70,7 +74,8 @@ pub(crate) async fn before_install(
     Ok(vec![Finding::note(what, Some(remedy.to_owned()))])
 }
 
-/// Returns whether the server has a fence that is too old to record a replica.
+/// Returns whether the server has a fence whose gateways ignore the record of a replica. The
+/// revision decides, because a downgrade leaves that record in place.
 pub(crate) async fn ignores_replicas(
     config: &MysqlConfig,
     admin_url: Option<&str>,
@@ -78,9 +83,13 @@ pub(crate) async fn ignores_replicas(
     let primary = Box::pin(Administrator::locate(config, admin_url)).await?;
     let mut admin = Box::pin(Administrator::connect(&primary, admin_url)).await?;
     let tables: Vec<String> = admin.rows(TABLES, ()).await?;
+    // The oldest fences lack this procedure.
+    let answer = admin.rows::<Row>("call fence.look_at_revision()", ()).await;
     admin.disconnect().await;
-    let has = |name: &str| tables.iter().any(|table| table == name);
-    Ok(has("floor") && !has("replicated"))
+    let revision = answer
+        .ok()
+        .and_then(|rows| connection::first::<u32>(&rows).ok());
+    Ok(tables.iter().any(|table| table == "floor") && revision < Some(RECORDS_REPLICAS_FROM))
 }
 
 /// Reads the state of the fence, after any installation in progress.

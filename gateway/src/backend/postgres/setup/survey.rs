@@ -25,11 +25,14 @@ const JOB_USER: &str = "
            not (r.rolcanlogin and has_database_privilege(r.oid, current_database(), 'connect'))
       from pg_roles r where r.rolname = $1::text::name";
 
+/// Finds a fence below revision 11, the first that records a replica.
 const IGNORES_REPLICAS: &str = "
     select from pg_namespace n where n.nspname = 'fence' and not exists (
-      select from pg_proc p where p.pronamespace = n.oid and p.proname = 'rows_record_replica')";
+      select from pg_proc p where p.pronamespace = n.oid and p.proname = 'is_guarded'
+        and substring(p.prosrc from '-- revision ([0-9]{1,6})')::int >= 11)";
 
-/// Returns whether the database has a fence that is too old to record a replica.
+/// Returns whether the database has a fence whose gateways ignore the record of a replica. The
+/// revision decides, because a downgrade leaves that record in place.
 pub(crate) async fn ignores_replicas(
     config: &PostgresConfig,
     admin_url: Option<&str>,
