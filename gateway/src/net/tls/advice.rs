@@ -59,7 +59,11 @@ fn of_certificate(fault: &CertificateError, host: &ServerName<'_>) -> Option<Str
              name on with {sign} if an authority signs it"
         ),
         CertificateError::ExpiredContext { .. } => {
-            format!("{fault}. Renew it, as with `openssl req -x509 -days 365`")
+            format!(
+                "{fault}. Have its authority sign it again with `openssl x509 -req -days 365 \
+                 -copy_extensions copy`. Renew a self-signed one with `openssl req -x509 -days \
+                 365`, also in the authorities' file"
+            )
         }
         CertificateError::NotValidYetContext { .. } => {
             format!("{fault}. Check the clocks of this machine and of the certificate's issuer")

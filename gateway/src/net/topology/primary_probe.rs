@@ -165,7 +165,7 @@ impl PrimaryProbe {
         });
         if is_new {
             tracing::info!(
-                "{}; that setting keeps old holders out if a switchover is rolled back",
+                "{}; the setting must be on if another server can replace this one",
                 failover.in_words()
             );
         }

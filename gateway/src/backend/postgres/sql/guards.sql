@@ -293,8 +293,8 @@ begin
   raise exception 'a write to %.% needs % (FN002)', at_schema, at_table, needed
     using errcode = 'FN002', schema = at_schema, table = at_table,
       hint = 'Acquire the lock and present its ticket first, through the gateway and in this '
-        || 'transaction: SET LOCAL fence.ticket = ''...''. In transaction mode a login '
-        || 'does not cover statements that follow a COMMIT in a procedure or in one message.';
+        || 'transaction: SET LOCAL fence.ticket = ''...''. RESET ALL removes that ticket, '
+        || 'and in transaction mode a function that runs it removes a login''s ticket too.';
 end $$;
 
 -- Accepts or refuses a write in the general case: for any number of tickets, presented in any way.
