@@ -271,6 +271,16 @@ impl Leader {
         true
     }
 
+    /// Handles a promise that has arrived after the election. If its sender needs entries that the
+    /// log has dropped, tells it to catch up. Its answer to a heartbeat would reveal that only a
+    /// round trip later, and the leadership may be waiting for this peer.
+    pub(crate) fn on_late_promise(&self, core: &mut Core, from: NodeId, promise: Promise) {
+        let is_far_behind = promise.decided.next() < core.acceptor.log().first();
+        if promise.ballot == self.ballot && !self.established && is_far_behind {
+            serve::hint(core, from);
+        }
+    }
+
     /// Handles a process stall: answers may wait unread, so no follower counts as silent yet.
     pub(crate) fn forgive_stall(&mut self, now: Time) {
         self.forgiven_at = now;

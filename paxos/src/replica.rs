@@ -380,12 +380,14 @@ impl Replica {
                     self.core.answer(from, answer);
                 }
             }
-            Body::Promise(promise) => {
-                if let State::Candidate(candidate) = &mut self.state {
+            Body::Promise(promise) => match &mut self.state {
+                State::Candidate(candidate) => {
                     let leader = candidate.on_promise(&mut self.core, from, promise);
                     self.lead(leader);
                 }
-            }
+                State::Leader(leader) => leader.on_late_promise(&mut self.core, from, promise),
+                _ => {}
+            },
             Body::Entries(entries) => {
                 if let State::Candidate(candidate) = &mut self.state {
                     let leader = candidate.on_entries(&mut self.core, from, entries);

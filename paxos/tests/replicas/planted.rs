@@ -15,7 +15,7 @@ const SEEDS_MAX: u64 = 2_000;
 
 /// The hint that tells how to regenerate `planted.md`, which is needed after the simulator has
 /// changed.
-const REMEDY: &str = "run: cargo run --release -p xtask -- seeds --plants --count 400 --write";
+const REMEDY: &str = "run: cargo run --release -p xtask -- seeds --plants --count 500 --write";
 
 /// A row of the table of planted bugs in `planted.md`.
 struct Row {

@@ -61,6 +61,15 @@ fn slow_cell_recovers_from_a_restart_with_a_full_window() {
     assert!(report.coverage.checked(Check::SlowCell) > 0);
 }
 
+/// The leader's quorum needs a follower that lacks a snapshot, and whose promise comes too late for
+/// the election.
+#[test]
+fn slow_cell_sends_a_snapshot_to_a_late_voter_in_time() {
+    let report = run(Options::seed(51_803_576_297_893));
+    let report = report.unwrap_or_else(|failure| panic!("\n{failure}"));
+    assert!(report.coverage.checked(Check::SlowCell) > 0);
+}
+
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let hash = |seed| run_quietly(Options::seed(seed)).unwrap().trace_hash;
