@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{HOLDER_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX};
 
-/// Bytes that all sessions share. One session at a time may use more, up to its protocol's limits.
-pub(crate) const BUDGET_BYTES: usize = 96 * 1024 * 1024;
+/// Bytes that any message may use. One session at a time may use more, up to its protocol's limits.
+pub(crate) const BUDGET_SHARED_BYTES: usize = 96 * 1024 * 1024;
 
 /// Longest message that does not wait behind larger ones, in bytes.
 pub(crate) const SMALL_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
@@ -15,10 +15,6 @@ pub(crate) const BUDGET_SMALL_LANE_BYTES: usize = 8 * SMALL_MESSAGE_BYTES_MAX;
 
 /// Bytes that are reserved for open transactions: the room for the longest message.
 pub(crate) const BUDGET_TRANSACTIONS_BYTES: usize = HOLDER_MESSAGE_BYTES_MAX;
-
-/// Bytes that any message may use.
-pub(crate) const BUDGET_SHARED_BYTES: usize =
-    BUDGET_BYTES - 2 * BUDGET_SMALL_LANE_BYTES - BUDGET_TRANSACTIONS_BYTES;
 
 /// Pause between two tests of whether a wait for memory ends, or a stalled client loses its memory.
 pub(crate) const BUDGET_PAUSE: Duration = Duration::from_millis(500);

@@ -223,7 +223,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::limits::BUDGET_BYTES;
+    use crate::limits::BUDGET_SHARED_BYTES;
     use crate::net::h1;
 
     const TIMEOUT: Duration = Duration::from_secs(15);
@@ -246,7 +246,7 @@ mod tests {
         };
         let waiting = async {
             tokio::time::sleep(TIMEOUT / 4).await;
-            let (mut exempt, claim) = (Share::new(TIMEOUT), Claim::whole(BUDGET_BYTES));
+            let (mut exempt, claim) = (Share::new(TIMEOUT), Claim::whole(BUDGET_SHARED_BYTES + 1));
             exempt.grow_to(claim).await.unwrap();
             Share::new(TIMEOUT).grow_to(claim).await
         };

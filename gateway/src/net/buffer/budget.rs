@@ -21,7 +21,9 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use self::ledger::{Ledger, Turn};
 use crate::fence::refusal::Refusal;
-use crate::limits::{BUDGET_BYTES, BUDGET_PAUSE, RELAY_BUFFER_BYTES, SMALL_MESSAGE_BYTES_MAX};
+use crate::limits::{
+    BUDGET_PAUSE, BUDGET_SHARED_BYTES, RELAY_BUFFER_BYTES, SMALL_MESSAGE_BYTES_MAX,
+};
 use crate::net::topology::Primary;
 
 /// The budget belongs to the process, because sessions outlive reloads and changes of the primary.
@@ -81,7 +83,7 @@ pub(crate) enum Shortage {
     #[error(
         "other sessions' messages fill the gateway's {} MiB for large messages, and have stopped \
          advancing (does the server keep them waiting?)",
-        BUDGET_BYTES >> 20
+        BUDGET_SHARED_BYTES >> 20
     )]
     NoRoom,
     #[error(

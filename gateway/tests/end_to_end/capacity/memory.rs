@@ -20,11 +20,8 @@ use crate::common::{
 
 const MIB: usize = 1 << 20;
 
-/// The size of the budget.
-const BUDGET_MIB: usize = 96;
-
 /// The part of the budget that any message may use.
-const SHARED_MIB: usize = 64;
+const SHARED_MIB: usize = 96;
 
 /// The part of the budget that is reserved for small messages.
 const SMALL_MIB: usize = 16;
@@ -191,7 +188,7 @@ async fn parallel_redis_commands_of_unannounced_length_all_run_in_bounded_memory
     }
     assert_eq!(asking.join_all().await, [":0"; 80]);
     let used = peak_mib() - before;
-    assert!(used < 2 * BUDGET_MIB, "{used} MiB");
+    assert!(used < 2 * SHARED_MIB, "{used} MiB");
 }
 
 #[tokio::test]

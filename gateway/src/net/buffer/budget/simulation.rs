@@ -7,9 +7,15 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::ledger::{GRACE, Ledger, Turn};
 use super::*;
-use crate::limits::{BUDGET_SMALL_LANE_BYTES, HOLDER_MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
+use crate::limits::{
+    BUDGET_SMALL_LANE_BYTES, BUDGET_TRANSACTIONS_BYTES, HOLDER_MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX,
+};
 
 const SEEDS: u64 = 60;
+
+/// The memory of all lanes that have a limit.
+const BUDGET_BYTES: usize =
+    BUDGET_SHARED_BYTES + 2 * BUDGET_SMALL_LANE_BYTES + BUDGET_TRANSACTIONS_BYTES;
 
 const TIMEOUTS: Timeouts = Timeouts {
     admission: Duration::from_secs(5),

@@ -10,7 +10,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const MIB: usize = 1 << 20;
 
-/// Returns shares of a new budget, whose shared lane has 64 MiB.
+/// Returns shares of a new budget, whose shared lane has 96 MiB.
 fn shares<const N: usize>() -> [Share; N] {
     let budget = Box::leak(Box::new(Mutex::new(Ledger::new())));
     [(); N].map(|()| Share::of(budget, TIMEOUT))
@@ -19,7 +19,7 @@ fn shares<const N: usize>() -> [Share; N] {
 /// Returns a share that has all of the shared lane, the exempt one, and further empty ones.
 fn full<const N: usize>() -> (Share, Share, [Share; N]) {
     let [mut busy, mut exempt] = shares();
-    assert!(gets(&mut busy, 64) && gets(&mut exempt, 200));
+    assert!(gets(&mut busy, 96) && gets(&mut exempt, 200));
     let others = [(); N].map(|()| Share::of(busy.budget, TIMEOUT));
     (busy, exempt, others)
 }
@@ -74,7 +74,7 @@ async fn refused_after(mut waiter: Share, mut each_second: impl FnMut(usize)) ->
 #[tokio::test]
 async fn only_one_session_exceeds_the_budget() {
     let [mut huge, mut a, mut b, mut c] = shares();
-    assert!(gets(&mut huge, 500) && gets(&mut a, 40) && gets(&mut b, 24));
+    assert!(gets(&mut huge, 500) && gets(&mut a, 72) && gets(&mut b, 24));
     assert!(!gets(&mut c, 2));
     assert!(gets(&mut huge, 900));
     drop(huge);
@@ -85,10 +85,10 @@ async fn only_one_session_exceeds_the_budget() {
 async fn large_messages_do_not_overtake_each_other() {
     let [mut exempt, mut busy, mut first, mut second] = shares();
     assert!(gets(&mut exempt, 200) && gets(&mut busy, 32));
-    assert!(!gets(&mut first, 58) && !gets(&mut second, 12) && !busy.try_grow_to(whole(33)));
+    assert!(!gets(&mut first, 90) && !gets(&mut second, 12) && !busy.try_grow_to(whole(33)));
     // A session that has finished one message is behind the others with its next one.
     assert!(gets(&mut busy, 6) && !gets(&mut busy, 32));
-    assert!(gets(&mut first, 58) && !gets(&mut second, 12));
+    assert!(gets(&mut first, 90) && !gets(&mut second, 12));
     drop(first);
     assert!(gets(&mut second, 12) && gets(&mut busy, 32));
 }
@@ -96,10 +96,10 @@ async fn large_messages_do_not_overtake_each_other() {
 #[tokio::test]
 async fn small_messages_pass_a_large_one_without_taking_its_room() {
     let (mut busy, _exempt, [mut large, mut late, mut small @ ..]) = full::<18>();
-    assert!(gets(&mut busy, 50) && !gets(&mut large, 16));
+    assert!(gets(&mut busy, 82) && !gets(&mut large, 16));
     assert!(small.iter_mut().all(|share| gets(share, 1)));
     assert!(!gets(&mut late, 1));
-    assert!(gets(&mut busy, 48) && gets(&mut large, 16));
+    assert!(gets(&mut busy, 80) && gets(&mut large, 16));
     drop(small);
     assert!(gets(&mut late, 1));
 }
@@ -132,7 +132,7 @@ async fn sessions_that_grow_in_steps_all_finish_within_the_bound() {
     let (mut growing, mut rounds) = (Vec::from(shares::<30>()), 0);
     while !growing.is_empty() {
         growing.retain_mut(|share| !gets(share, share.held() / MIB + 4) || share.held() < 32 * MIB);
-        assert!(growing.iter().map(Share::held).sum::<usize>() <= (64 + 32) * MIB);
+        assert!(growing.iter().map(Share::held).sum::<usize>() <= (96 + 32) * MIB);
         rounds += 1;
         assert!(rounds <= 30 * 8, "the sessions wait for each other");
     }
@@ -141,7 +141,7 @@ async fn sessions_that_grow_in_steps_all_finish_within_the_bound() {
 #[tokio::test(start_paused = true)]
 async fn a_wait_ends_if_nothing_moves_and_leaves_the_queue() {
     let (mut busy, _exempt, [mut late, mut next]) = full();
-    assert!(gets(&mut busy, 32));
+    assert!(gets(&mut busy, 64));
     let begun = Instant::now();
     assert_eq!(late.grow_to(whole(40)).await, Err(Shortage::NoRoom));
     assert_eq!(begun.elapsed(), TIMEOUT + GRACE);
@@ -154,7 +154,7 @@ async fn a_wait_lasts_while_a_message_ahead_advances_or_is_held() {
         let (mut busy, _exempt, [waiter]) = full();
         let waited = refused_after(waiter, |second| {
             let buffers = if is_held { 0 } else { second.min(1000) / 10 };
-            let mut need = need(whole(64), false, buffers * RELAY_BUFFER_BYTES);
+            let mut need = need(whole(96), false, buffers * RELAY_BUFFER_BYTES);
             need.is_held = is_held && second <= 1000;
             assert!(poll(&mut busy, need).is_pending());
         });
@@ -166,7 +166,7 @@ async fn a_wait_lasts_while_a_message_ahead_advances_or_is_held() {
 async fn neither_a_drip_nor_small_messages_prolong_a_wait() {
     let (mut busy, _exempt, [waiter, mut small]) = full();
     let waited = refused_after(waiter, |second| {
-        assert!(poll(&mut busy, need(whole(64), false, 100 * second)).is_pending());
+        assert!(poll(&mut busy, need(whole(96), false, 100 * second)).is_pending());
         assert!(gets(&mut small, 1) && gets(&mut small, 0));
     });
     assert_eq!(waited.await, TIMEOUT + GRACE);
@@ -199,9 +199,9 @@ async fn a_pause_of_the_gateway_does_not_end_a_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_loses_its_memory_only_if_it_stalls_while_others_wait_for_it() {
-    let [mut exempt, mut small, mut waiter, mut large @ ..] = shares::<7>();
+    let [mut exempt, mut small, mut waiter, mut other, mut large @ ..] = shares::<8>();
     assert!(gets(&mut exempt, 200) && large.iter_mut().all(|share| gets(share, 16)));
-    assert!(gets(&mut small, 1));
+    assert!(gets(&mut other, 32) && gets(&mut small, 1));
     let [paused, dripping, slow, served] = &mut large;
     let mut verdicts = |step: usize| {
         [
