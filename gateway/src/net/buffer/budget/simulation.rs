@@ -117,7 +117,7 @@ impl World {
         };
         // A process relays one protocol: PostgreSQL's behind a pooler, or Redis's.
         let is_pooled = world.random.random();
-        for _ in 0..world.random.random_range(10..30) {
+        for _ in 0..world.random.random_range(15..45) {
             let longest = match (world.random.random_ratio(1, 4), is_pooled) {
                 (true, _) => SMALL_MESSAGE_BYTES_MAX,
                 (false, true) => HOLDER_MESSAGE_BYTES_MAX,
