@@ -35,6 +35,7 @@ use lockd_client::Cells;
 use lockd_runtime::logging::{self, LogFormat, Traced};
 use lockd_runtime::manual::grouped;
 
+use crate::kinds::KINDS;
 use crate::backend::postgres::sql::Options;
 use crate::config::{Config, ConfigError, LockService, Parameters};
 use crate::net::tasks::Runtime;
@@ -267,7 +268,7 @@ impl Command {
     fn run(self) -> Result<(), Failure> {
         match self {
             Command::Serve { config } => {
-                let config = Config::load(&config)?;
+                let config = Config::load(&config, KINDS)?;
                 logging::start(config.log_format, LOGGED, traced(&config));
                 Ok(process::serve(&config)?)
             }
@@ -365,7 +366,7 @@ impl From<InstallError> for Failure {
             InstallError::Missing(_) | InstallError::Denied { .. } => CHECK_FAILED,
             InstallError::Url(_)
             | InstallError::OtherDatabase { .. }
-            | InstallError::NoAdministrator => CONFIG,
+            | InstallError::NoAdministrator { .. } => CONFIG,
         };
         Failure {
             code,
@@ -436,14 +437,14 @@ mod tests {
             "one for each kind of server, and one for PgBouncer"
         );
         for text in whole {
-            Config::parse(Path::new("gateway.toml"), text).unwrap();
+            Config::parse(Path::new("gateway.toml"), text, KINDS).unwrap();
             // The section for etcd or ZooKeeper replaces `[cell]`, which comes last.
             let (others, _) = text.split_once("[cell]").unwrap();
             for guide in &GUIDES[5..] {
                 let example = all_blocks(guide, "toml")[0];
-                Config::parse(Path::new("gateway.toml"), example).unwrap();
+                Config::parse(Path::new("gateway.toml"), example, KINDS).unwrap();
                 let locks = &example[example.find("[locks]").unwrap()..];
-                Config::parse(Path::new("gateway.toml"), &format!("{others}{locks}")).unwrap();
+                Config::parse(Path::new("gateway.toml"), &format!("{others}{locks}"), KINDS).unwrap();
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Reads and validates the gateway's configuration file. Nothing here opens a connection. Paths are
 //! relative to the file that names them.
 //!
-//! This module has the settings common to all gateways. Each kind of upstream has a file for its
+//! This module has the settings common to all gateways. Each [`Kind`] of upstream reads its
 //! own section and guard rules, and `server` has the settings that those sections share.
 
 mod destination;
@@ -9,21 +9,21 @@ mod encryption;
 mod endpoint;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
-mod http;
+pub(crate) mod http;
 mod http_url;
+pub mod kind;
 mod locks;
 pub(crate) mod machine_role;
-mod mysql;
+pub(crate) mod mysql;
 mod mysql_url;
 mod option_files;
-mod postgres;
+pub(crate) mod postgres;
 mod postgres_url;
-mod redis;
+pub(crate) mod redis;
 mod server;
 mod sources;
-mod sql;
 mod stalls;
-mod store;
+pub(crate) mod store;
 #[cfg(test)]
 mod tests;
 mod url;
@@ -41,6 +41,7 @@ use self::encryption::RawTls;
 pub use self::endpoint::{Endpoint, Network};
 pub use self::http::HttpConfig;
 pub use self::http_url::HttpUrl;
+pub use self::kind::{Kind, Kinds};
 pub use self::locks::{Credentials, LockServers, LockService, ZookeeperConfig};
 pub use self::mysql::MysqlConfig;
 pub(crate) use self::mysql_url::MysqlUrl;
@@ -58,11 +59,14 @@ use crate::limits::{
     HANDSHAKE_TIMEOUT_DEFAULT, SOCKET_MODE_DEFAULT, SWEEP_INTERVAL_DEFAULT, SWEEP_INTERVAL_MIN,
 };
 use crate::rules::{LockPattern, TableLock};
+pub use crate::section::Upstream;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
     /// The file to reload the configuration from, if there is one.
     pub file: Option<PathBuf>,
+    /// The kinds of upstream that the file may name at a reload.
+    pub kinds: Kinds,
     pub listen: Address,
     /// Connections from these addresses begin with a header of the PROXY protocol.
     pub proxy_protocol_from: Vec<Network>,
@@ -114,7 +118,7 @@ pub enum Policy {
     #[default]
     Require,
     /// Writes without a ticket are forwarded and recorded, to find out in advance which clients
-    /// would be refused. Only with [`Upstream::Postgres`] and [`Upstream::Http`].
+    /// would be refused. Only with [`Kind::may_observe`].
     Observe,
 }
 
@@ -124,68 +128,6 @@ pub struct TlsFiles {
     /// The PEM file of the certificate chain, with the server's certificate first.
     pub certificate: PathBuf,
     pub key: PathBuf,
-}
-
-/// The server or store behind the gateway.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Upstream {
-    Postgres(PostgresConfig),
-    Mysql(MysqlConfig),
-    Redis(RedisConfig),
-    /// The embedded key-value store.
-    Store(StoreConfig),
-    /// An HTTP server that does not check fencing tokens itself.
-    Http(HttpConfig),
-}
-
-impl Upstream {
-    /// Returns the fence's location: host, port, and the database if fences are per database.
-    /// Returns `None` for the embedded store.
-    pub(crate) fn place(&self) -> Option<(&str, u16, &str)> {
-        Some(match self {
-            Upstream::Postgres(postgres) => (&postgres.host, postgres.port, &postgres.database),
-            Upstream::Mysql(mysql) => (&mysql.host, mysql.port, ""),
-            Upstream::Redis(redis) => (&redis.host, redis.port, ""),
-            Upstream::Http(http) => (&http.host, http.port, ""),
-            Upstream::Store(_) => return None,
-        })
-    }
-
-    /// Whether the server is PostgreSQL, MariaDB or MySQL.
-    pub(crate) fn is_sql(&self) -> bool {
-        matches!(self, Upstream::Postgres(_) | Upstream::Mysql(_))
-    }
-
-    /// Whether this is an SQL server without guard rules, where only tickets need the fence.
-    pub(crate) fn fences_only_tickets(&self) -> bool {
-        match self {
-            Upstream::Postgres(postgres) => postgres.guards.is_empty(),
-            Upstream::Mysql(mysql) => mysql.guards.is_empty(),
-            _ => false,
-        }
-    }
-
-    /// Whether clients can be served although the server refuses the gateway's own login, as it
-    /// does before `install`. With several hosts, that login has to find the primary.
-    pub(crate) fn serves_without_account(&self) -> bool {
-        let is_single = match self {
-            Upstream::Postgres(postgres) => postgres.other_hosts.is_empty(),
-            Upstream::Mysql(mysql) => mysql.other_hosts.is_empty(),
-            _ => false,
-        };
-        is_single && self.fences_only_tickets()
-    }
-
-    /// Whether older tokens are shut out as soon as their lock is granted again.
-    pub(crate) fn is_eager(&self) -> bool {
-        match self {
-            Upstream::Postgres(postgres) => postgres.eager,
-            Upstream::Mysql(mysql) => mysql.eager,
-            Upstream::Redis(redis) => redis.eager,
-            Upstream::Store(store) => store.eager,
-            Upstream::Http(http) => http.eager,
-        }
-    }
 }
 
 /// A configuration that cannot be used.
@@ -215,12 +157,12 @@ impl Config {
     ///
     /// # Errors
     /// [`ConfigError`] names file and field.
-    pub fn load(file: &Path) -> Result<Config, ConfigError> {
+    pub fn load(file: &Path, kinds: Kinds) -> Result<Config, ConfigError> {
         let text = files::read(file).map_err(|source| ConfigError::Read {
             file: file.to_path_buf(),
             source,
         })?;
-        let mut config = Config::parse(file, &text)?;
+        let mut config = Config::parse(file, &text, kinds)?;
         config.file = Some(file.to_path_buf());
         Ok(config)
     }
@@ -242,20 +184,10 @@ impl Config {
     /// Whether `other` is the same but for the content of the server's `password_file`. Every
     /// connection reads that file again, so its change needs no reload, which may end sessions.
     pub(crate) fn is_equivalent(&self, other: &Config) -> bool {
-        let mut other = other.clone();
-        match (&self.upstream, &mut other.upstream) {
-            (Upstream::Postgres(old), Upstream::Postgres(new)) if new.password_file.is_some() => {
-                new.password.clone_from(&old.password);
-            }
-            (Upstream::Mysql(old), Upstream::Mysql(new)) if new.password_file.is_some() => {
-                new.password.clone_from(&old.password);
-            }
-            (Upstream::Redis(old), Upstream::Redis(new)) if new.password_file.is_some() => {
-                new.password.clone_from(&old.password);
-            }
-            _ => {}
-        }
-        *self == other
+        let [mut own, mut other] = [self, other].map(Config::clone);
+        own.upstream.forget_file_password();
+        other.upstream.forget_file_password();
+        own == other
     }
 
     /// Returns a setting that differs in `other`, needs a restart, and that other settings depend
@@ -263,42 +195,20 @@ impl Config {
     pub(crate) fn blocking_change(&self, other: &Config) -> Option<&'static str> {
         // The policy cannot change in a reload: sessions that only record violations must not run
         // alongside sessions that refuse them.
-        let mut changes = vec![("`policy`", self.policy != other.policy)];
-        match (&self.upstream, &other.upstream) {
-            // These HTTP settings decide how writes are ordered, so changing them needs a restart.
-            // A slow write that the old rules let through could overwrite a holder's write under
-            // the new rules.
-            (Upstream::Http(old), Upstream::Http(new)) => changes.extend([
-                ("`[[guard]]` or `http.free`", old.rules != new.rules),
-                ("`http.reads`", old.reads != new.reads),
-                ("`http.lock`", old.lock != new.lock),
-                ("`http.settle`", old.settle != new.settle),
-                ("`http.control`", old.control != new.control),
-                (
-                    "`admission_timeout`",
-                    self.admission_timeout != other.admission_timeout,
-                ),
-            ]),
-            (Upstream::Store(old), Upstream::Store(new)) => changes.extend([
-                ("`store.data`", old.data != new.data),
-                ("`[[guard]]`", old.rules != new.rules),
-            ]),
-            _ => {}
-        }
-        let changed = changes.into_iter().find(|(_, differs)| *differs);
-        changed.map(|(setting, _)| setting)
+        let policy = (self.policy != other.policy).then_some("`policy`");
+        policy.or_else(|| self.upstream.blocking_change(self, other))
     }
 
     /// Parses and validates a configuration that was read from `file`.
     ///
     /// # Errors
     /// [`ConfigError`] names file and field.
-    pub fn parse(file: &Path, text: &str) -> Result<Config, ConfigError> {
-        let raw: Raw = files::parse(text).map_err(|problem| ConfigError::Syntax {
+    pub fn parse(file: &Path, text: &str, kinds: Kinds) -> Result<Config, ConfigError> {
+        let (raw, sections) = kind::split::<Raw>(text, kinds).map_err(|problem| ConfigError::Syntax {
             file: file.to_path_buf(),
             problem,
         })?;
-        let checked = raw.check(file.parent().unwrap_or(Path::new("")));
+        let checked = raw.check(file.parent().unwrap_or(Path::new("")), sections, kinds);
         let checked = checked.and_then(|config| {
             config.check_requirement(&config.listen, config.upstream.tls_mode())?;
             Ok(config)
@@ -307,7 +217,7 @@ impl Config {
     }
 }
 
-/// The configuration file as deserialized, before validation.
+/// The configuration file as deserialized, before validation, without its upstream's section.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Raw {
@@ -329,20 +239,16 @@ struct Raw {
     sweep_interval: Option<String>,
     failover: Option<bool>,
     tls: Option<RawTls>,
-    postgres: Option<sql::Raw>,
-    mysql: Option<sql::Raw>,
-    redis: Option<redis::Raw>,
-    store: Option<store::Raw>,
-    http: Option<http::Raw>,
     #[serde(default)]
     guard: Vec<RawGuard>,
     cell: Option<RawCell>,
     locks: Option<locks::Raw>,
 }
 
+/// A `[[guard]]` as deserialized. Each kind of upstream takes some of these keys.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawGuard {
+pub struct RawGuard {
     table: Option<String>,
     key: Option<String>,
     keys: Option<OneOrMore>,
@@ -374,7 +280,7 @@ struct RawCell {
 }
 
 /// An invalid field of the configuration, and the reason why it is invalid.
-struct Wrong {
+pub struct Wrong {
     field: String,
     reason: String,
 }
@@ -397,7 +303,7 @@ fn wrong<T>(field: impl Into<String>, reason: impl Into<String>) -> Result<T, Wr
 }
 
 impl Raw {
-    fn check(self, dir: &Path) -> Result<Config, Wrong> {
+    fn check(self, dir: &Path, sections: kind::Sections, kinds: Kinds) -> Result<Config, Wrong> {
         let between = |field: &str, value: usize, most: usize| match value {
             n if (1..=most).contains(&n) => Ok(n),
             n => wrong(field, format!("{n} is not between 1 and {most}")),
@@ -419,51 +325,34 @@ impl Raw {
                 "applies only to rules with `table`; remove it",
             );
         }
-        let upstreams = [
-            self.postgres.map(|raw| {
-                raw.for_postgres(dir, guards, self.policy)
-                    .map(Upstream::Postgres)
-            }),
-            self.mysql
-                .map(|raw| raw.for_mysql(dir, guards).map(Upstream::Mysql)),
-            self.redis
-                .map(|raw| raw.check(dir, guards).map(Upstream::Redis)),
-            self.store
-                .map(|raw| raw.check(dir, guards).map(Upstream::Store)),
-            self.http
-                .map(|raw| raw.check(dir, guards).map(Upstream::Http)),
-        ];
-        let mut given = upstreams.into_iter().flatten();
-        let (Some(upstream), None) = (given.next(), given.next()) else {
-            let reason = "give exactly one of [postgres], [mysql], [redis], [store] and [http]";
-            return wrong("postgres", reason);
+        let Ok([section]) = <[_; 1]>::try_from(sections) else {
+            let reason = format!("give exactly one of {}", kind::listed(kinds, |_| true));
+            return wrong(kinds.first().map_or("", |kind| kind.name), reason);
         };
-        let mut upstream = upstream?;
         let required = self.tls.as_ref().and_then(|tls| tls.required);
         let requires_tls = required == Some(true);
-        if let Upstream::Postgres(postgres) = &mut upstream {
-            postgres.clients_need_tls = requires_tls;
+        let upstream = section.validate(&kind::Context {
+            dir,
+            guards,
+            policy: self.policy,
+            requires_tls,
+        })?;
+        let kind = upstream.kind();
+        if self.policy == Policy::Observe && !kind.may_observe {
+            let able = kind::listed(kinds, |it| it.may_observe);
+            return wrong("policy", format!("\"observe\" works only with {able}"));
         }
-        if let Upstream::Mysql(mysql) = &mut upstream {
-            mysql.clients_need_tls = requires_tls;
-        }
-        let may_observe = matches!(upstream, Upstream::Http(_) | Upstream::Postgres(_));
-        if self.policy == Policy::Observe && !may_observe {
-            return wrong(
-                "policy",
-                "\"observe\" works only with [postgres] and [http]",
-            );
-        }
-        if !matches!(upstream, Upstream::Http(_)) && guards.iter().any(|guard| guard.path.is_some())
-        {
-            return wrong("guard", "`path` applies only to [http]; remove it");
+        if !kind.guards_paths && guards.iter().any(|guard| guard.path.is_some()) {
+            let able = kind::listed(kinds, |it| it.guards_paths);
+            return wrong("guard", format!("`path` applies only to {able}; remove it"));
         }
         for (key, is_set) in [
             ("failover", self.failover.is_some()),
             ("stall_timeout", self.stall_timeout.is_some()),
         ] {
-            if is_set && !upstream.is_sql() {
-                return wrong(key, "applies only to [postgres] and [mysql]; remove it");
+            if is_set && !kind.is_sql {
+                let able = kind::listed(kinds, |it| it.is_sql);
+                return wrong(key, format!("applies only to {able}; remove it"));
             }
         }
         let time = |field: &str, text: Option<String>, default| match text {
@@ -491,6 +380,7 @@ impl Raw {
         let locks = locks::check(dir, self.cell, self.locks, upstream.is_eager())?;
         Ok(Config {
             file: None,
+            kinds,
             records_cells: true,
             listen: address(dir, "listen", &self.listen)?,
             proxy_protocol_from: networks(&self.proxy_protocol_from)?,
@@ -511,7 +401,7 @@ impl Raw {
             handshake_timeout,
             admission_timeout,
             stall_timeout,
-            stall_timeout_off_by: off_by.filter(|_| upstream.is_sql()),
+            stall_timeout_off_by: off_by.filter(|_| kind.is_sql),
             drain_timeout: time("drain_timeout", self.drain_timeout, DRAIN_TIMEOUT_DEFAULT)?,
             sweep_interval: sweep_interval(self.sweep_interval.as_deref())?,
             tls: self.tls.map_or(Ok(None), |tls| tls.files(dir))?,

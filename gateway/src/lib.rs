@@ -45,11 +45,13 @@ pub mod cli;
 pub mod config;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+pub mod kinds;
 pub mod limits;
 pub mod lock_service;
 pub mod net;
 pub mod process;
 pub mod rules;
+pub mod section;
 pub mod telemetry;
 
 pub use lockd_fence as fence;

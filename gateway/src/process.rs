@@ -16,7 +16,7 @@ pub(crate) mod lock_service;
 mod pending;
 mod rechecking;
 mod reloading;
-mod served;
+pub(crate) mod served;
 pub(crate) mod server_certificates;
 mod signals;
 
@@ -36,11 +36,10 @@ use self::following::{Following, Switch, pinned};
 use self::pending::{Pending, sleep_until};
 use self::rechecking::Rechecks;
 use self::reloading::Reloads;
-use self::served::{Served, make};
+use self::served::Served;
 pub use self::server_certificates::Unverified;
 pub(crate) use self::signals::Ends;
-use crate::backend::postgres::encryption;
-use crate::config::{Config, Upstream};
+use crate::config::Config;
 use crate::net::draining::Draining;
 use crate::net::listen::{Address, Entrance, Listener, Serving};
 use crate::net::phase::Phase;
@@ -182,11 +181,11 @@ impl Server {
             true => Vec::new(),
             false => first_check(config, &at_primary.upstream).await?,
         };
-        let gateway = make(&at_primary, &locks)?;
+        let gateway = at_primary.upstream.gateway(&at_primary, &locks)?;
         if !waits && !config.upstream.fences_only_tickets() {
             gateway.ping().await?;
         }
-        if let Some(note) = Box::pin(encryption::channel_binding(&at_primary)).await {
+        if let Some(note) = at_primary.upstream.check_client_tls(&at_primary).await {
             tracing::warn!(remedy = note.remedy, "{}", note.what);
         }
         let cells = cells::Recorder::new(config);
@@ -299,7 +298,7 @@ impl Server {
     fn begin_monitoring(&mut self) {
         let gateway = Arc::clone(&self.gateway);
         let readiness = Readiness::new(gateway, Arc::clone(&self.draining));
-        let has_database = !matches!(self.config.upstream, Upstream::Http(_) | Upstream::Store(_));
+        let has_database = !self.config.upstream.kind().speaks_http;
         if self.metrics.is_some() || has_database {
             self.beside
                 .spawn_boxed(Arc::clone(&readiness).watch_server());
@@ -368,11 +367,11 @@ impl Server {
             self.status.clear();
             self.reporting.abort_all();
         }
-        let phase = match self.config.upstream {
+        let phase = match self.config.upstream.kind().speaks_http {
             // Stop an HTTP gateway instead of waiting for its connections to close: some clients
             // keep them open forever.
-            Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
-            _ => Phase::Replaced,
+            true => self.stopping(),
+            false => Phase::Replaced,
         };
         self.tell(phase);
         self.draining.close();

@@ -18,7 +18,7 @@ use crate::admission::stalled_ticket;
 use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::admission::unconfirmed::Unconfirmed;
-use crate::config::{Config, Policy, Upstream};
+use crate::config::{Config, Policy};
 use crate::fence::continuity::Term;
 use crate::fence::limits::TICKETS_PER_SESSION_MAX;
 use crate::fence::refusal::Refusal;
@@ -35,6 +35,7 @@ use crate::net::topology::Primary;
 use crate::net::upstream::CallError;
 use crate::net::wire::Wire;
 use crate::rules::{Guard, LockPattern};
+use crate::section::Section;
 use crate::telemetry::health::FenceHealth;
 use crate::telemetry::watched::{Listing, Looking, Watched};
 use crate::telemetry::{LockFence, Outcome, Report, Selection, Telemetry, sort_newest_first};
@@ -42,7 +43,7 @@ use crate::telemetry::{LockFence, Outcome, Report, Selection, Telemetry, sort_ne
 /// A kind of server that has a fence, with the gateway's state for that kind.
 pub trait Backend: Sized + Send + Sync + 'static {
     /// The type of the configuration section for this kind of server.
-    type Section;
+    type Section: Section;
     /// The gateway's own connections to the server.
     type Admin: Send + Sync;
 
@@ -55,10 +56,6 @@ pub trait Backend: Sized + Send + Sync + 'static {
     const SPARE_CONNECTIONS: usize = 0;
     /// Most tickets that one session may carry.
     const TICKETS_MAX: usize = TICKETS_PER_SESSION_MAX;
-
-    /// Returns this server's section of the configuration, or `None` if another kind of server is
-    /// configured.
-    fn section(upstream: &Upstream) -> Option<&Self::Section>;
 
     fn guards(section: &Self::Section) -> Vec<Guard>;
 

@@ -22,6 +22,7 @@ use tokio_rustls::TlsAcceptor;
 
 use self::lanes::Lanes;
 use self::proxy::Proxy;
+pub use self::section::KIND;
 use self::upstream::Target;
 use crate::admission::accept;
 use crate::admission::eager::EagerFence;
@@ -50,6 +51,7 @@ mod head;
 mod lanes;
 mod proxy;
 mod s3;
+mod section;
 mod sending;
 pub mod upstream;
 

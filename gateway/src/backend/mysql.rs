@@ -25,6 +25,7 @@ use self::fence::read_locks::ReadLocks;
 use self::fence::session::{Session, Writer};
 use self::fence::vouching;
 use self::relay::shell::Shell;
+pub use self::section::KIND;
 pub(crate) use self::setup::{administrator, cells, survey};
 pub use self::setup::{check, install, uninstall};
 use self::wire::authentication::{AtLimit, Authenticated, AuthenticationError, Greeted};
@@ -34,7 +35,7 @@ use self::wire::messages::Unwelcome;
 use self::wire::{authentication, messages, proof};
 use crate::admission::gateway::{self, Backend, NoSession};
 use crate::admission::lingering;
-use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
+use crate::config::{Config, MysqlConfig, UpstreamTls};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{FENCES_LISTED_MAX, SURVEY_PAUSE_MIN};
@@ -51,6 +52,7 @@ mod fence;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod relay;
+mod section;
 mod setup;
 pub(crate) mod wire;
 
@@ -79,13 +81,6 @@ impl Backend for Mysql {
     type Admin = Admin;
 
     const KIND: &'static str = "mysql";
-
-    fn section(upstream: &Upstream) -> Option<&MysqlConfig> {
-        match upstream {
-            Upstream::Mysql(mysql) => Some(mysql),
-            _ => None,
-        }
-    }
 
     fn guards(mysql: &MysqlConfig) -> Vec<Guard> {
         mysql.guards.iter().flat_map(Guard::of_table).collect()

@@ -41,6 +41,7 @@ use self::fence::incarnation::Reached;
 use self::fence::session::{Session, Writer};
 use self::relay::places::Places;
 use self::relay::shell::Shell;
+pub use self::section::KIND;
 pub(crate) use self::setup::{cells, encryption, survey};
 pub use self::setup::{check, install, sql, uninstall};
 use self::wire::authentication::{Authenticated, Authentication, AuthenticationError};
@@ -49,7 +50,7 @@ use self::wire::startup::{Opening, Startup};
 use self::wire::{authentication, messages, startup, upstream};
 use crate::admission::gateway::{self, Backend, NoSession};
 use crate::admission::lingering::{self, ServerTurn};
-use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstream};
+use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{
@@ -71,6 +72,7 @@ mod fence;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod relay;
+mod section;
 mod setup;
 pub(crate) mod wire;
 
@@ -107,13 +109,6 @@ impl Backend for Postgres {
     const KIND: &'static str = "postgres";
     const ALPN: &'static [&'static [u8]] = &[upstream::ALPN];
     const SPARE_CONNECTIONS: usize = CLIENTS_WAITING_MAX + CANCEL_REQUESTS_MAX;
-
-    fn section(upstream: &Upstream) -> Option<&PostgresConfig> {
-        match upstream {
-            Upstream::Postgres(postgres) => Some(postgres),
-            _ => None,
-        }
-    }
 
     fn guards(postgres: &PostgresConfig) -> Vec<Guard> {
         postgres.guards.iter().flat_map(Guard::of_table).collect()

@@ -39,12 +39,13 @@ use self::fence::steps::{Admitting, Registering};
 use self::monitor::{Monitor, Unserved};
 use self::relay::Relay;
 use self::relay::intercept::Filter;
+pub use self::section::KIND;
 pub(crate) use self::setup::support;
 pub use self::setup::{check, install, uninstall};
 pub use self::wire::link;
 use self::wire::sentinel::emulation::Emulation;
 use crate::admission::gateway::{self, Backend};
-use crate::config::{Config, Endpoint, RedisConfig, Upstream};
+use crate::config::{Config, Endpoint, RedisConfig};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{ADMIN_CALL_TIMEOUT, FENCES_LISTED_MAX};
@@ -62,6 +63,7 @@ mod fence;
 pub(crate) mod fuzz;
 mod monitor;
 mod relay;
+mod section;
 mod setup;
 mod wire;
 
@@ -82,13 +84,6 @@ impl Backend for Redis {
 
     const KIND: &'static str = "redis";
     const TICKETS_MAX: usize = crate::limits::TICKETS_WITHOUT_SQL_MAX;
-
-    fn section(upstream: &Upstream) -> Option<&RedisConfig> {
-        match upstream {
-            Upstream::Redis(redis) => Some(redis),
-            _ => None,
-        }
-    }
 
     fn guards(redis: &RedisConfig) -> Vec<Guard> {
         redis.guards.iter().map(Guard::from).collect()

@@ -20,5 +20,8 @@ mod fence;
 pub mod http;
 mod key;
 mod problem;
+mod section;
 pub mod sweeping;
 mod values;
+
+pub use self::section::KIND;

@@ -25,9 +25,9 @@ pub(super) fn require_configured(
     url: Option<&str>,
     upstream: &Upstream,
 ) -> Result<(), InstallError> {
-    match (url, upstream) {
-        (Some(url), Upstream::Redis(config)) => redis::require_node(url, config),
-        (Some(url), _) => require_one_of(url, &configured(upstream)),
+    match (url, upstream.get()) {
+        (Some(url), Some(config)) => redis::require_node(url, config),
+        (Some(url), None) => require_one_of(url, &configured(upstream)),
         (None, _) => Ok(()),
     }
 }
@@ -54,21 +54,10 @@ pub(crate) fn require_one_of(url: &str, servers: &[(String, u16)]) -> Result<(),
     )))
 }
 
-/// Returns the host (or socket) and port of each server in the gateway's configuration.
+/// Returns the host (or socket) and port of each SQL server in the gateway's configuration.
 fn configured(upstream: &Upstream) -> Vec<(String, u16)> {
-    match upstream {
-        Upstream::Postgres(config) => {
-            let hosts = config.endpoints().into_iter();
-            hosts.map(|it| (it.host, it.port)).collect()
-        }
-
-        Upstream::Mysql(config) => {
-            let hosts = config.endpoints().into_iter();
-            hosts.map(|it| (it.host, it.port)).collect()
-        }
-
-        Upstream::Redis(_) | Upstream::Store(_) | Upstream::Http(_) => Vec::new(),
-    }
+    let hosts = upstream.sql_server().into_iter().flat_map(|it| it.endpoints);
+    hosts.map(|it| (it.host, it.port)).collect()
 }
 
 impl Named {

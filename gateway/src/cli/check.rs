@@ -5,8 +5,10 @@ use std::path::Path;
 use super::report::{fenced_by, print_findings};
 use super::running::Running;
 use super::{CHECK_FAILED, Failure, foreign_marks, nothing_to_install, output, runtime, version};
+use crate::kinds::AnySection;
+use crate::kinds::KINDS;
 use crate::backend::postgres;
-use crate::config::{Config, Policy, Upstream};
+use crate::config::{Config, MysqlConfig, Policy, PostgresConfig, Upstream};
 use crate::net::listen::Address;
 use crate::net::topology;
 use crate::process::{self, ServeError};
@@ -15,7 +17,7 @@ use crate::telemetry::{advice, certificates};
 
 /// Checks the server, and prints each finding with its remedy.
 pub(super) fn run(file: &Path) -> Result<(), Failure> {
-    let config = Config::load(file)?;
+    let config = Config::load(file, KINDS)?;
     runtime()?.block_on(process::server_certificates::require_verified(&config))?;
     let of_process = runtime()?.block_on(Running::find(&config)).notes(&config);
     run_loaded(config, file, |findings| findings.extend(of_process))
@@ -30,14 +32,14 @@ pub(super) fn run_loaded(
 ) -> Result<(), Failure> {
     exempt_local_clients(&mut config);
     let mut of_config = [certificates::findings(&config), advice::findings(&config)].concat();
-    of_config.extend(runtime()?.block_on(postgres::encryption::channel_binding(&config)));
+    of_config.extend(runtime()?.block_on(config.upstream.check_client_tls(&config)));
     let (upstream, policy) = (&config.upstream, config.policy);
-    let rules = match upstream {
-        Upstream::Postgres(config) => config.guards.len(),
-        Upstream::Mysql(config) => config.guards.len(),
-        Upstream::Redis(config) => config.guards.len(),
-        Upstream::Http(config) => config.rules.count(),
-        Upstream::Store(store) => {
+    let rules = match AnySection::of(upstream) {
+        AnySection::Postgres(config) => config.guards.len(),
+        AnySection::Mysql(config) => config.guards.len(),
+        AnySection::Redis(config) => config.guards.len(),
+        AnySection::Http(config) => config.rules.count(),
+        AnySection::Store(store) => {
             // Reading the marks would create a store that does not exist yet.
             if store.data.exists() {
                 print_findings(foreign_marks::finding(&config).as_slice());
@@ -91,19 +93,19 @@ fn exempt_local_clients(config: &mut Config) {
         Address::Tcp(address) => address.is_local() && config.proxy_protocol_from.is_empty(),
         Address::Unix(_) => true,
     };
-    match &mut config.upstream {
-        Upstream::Postgres(server) => server.clients_need_tls |= is_local,
-        Upstream::Mysql(server) => server.clients_need_tls |= is_local,
-        _ => {}
+    if let Some(server) = config.upstream.get_mut::<PostgresConfig>() {
+        server.clients_need_tls |= is_local;
+    } else if let Some(server) = config.upstream.get_mut::<MysqlConfig>() {
+        server.clients_need_tls |= is_local;
     }
 }
 
 /// Runs a read-only check. A serving gateway's check of PostgreSQL would also guard new tables.
 async fn findings(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
-    if matches!(upstream, Upstream::Postgres(_))
-        && let Upstream::Postgres(primary) = topology::locate(upstream).await?
+    if upstream.get::<PostgresConfig>().is_some()
+        && let Some(primary) = topology::locate(upstream).await?.get()
     {
-        return Ok(postgres::check::check(&primary).await?);
+        return Ok(postgres::check::check(primary).await?);
     }
     process::check(upstream).await
 }

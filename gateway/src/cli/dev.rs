@@ -24,7 +24,9 @@ use tempfile::TempDir;
 
 use self::database::Database;
 use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, output, uninstall};
-use crate::config::{Config, ConfigError, PostgresUrl, Upstream};
+use crate::kinds::AnySection;
+use crate::kinds::KINDS;
+use crate::config::{Config, ConfigError, PostgresConfig, PostgresUrl, Upstream};
 use crate::process;
 
 /// Flags of `gateway dev`.
@@ -112,29 +114,31 @@ impl DevArgs {
         let data = std::path::absolute(data).map_err(failed)?;
         let file = data.join("gateway.toml");
         // The database is prepared before the cell exists, and needs none of its settings.
-        let parsed = Config::parse(&file, &self.config_text(&data, &data)?);
+        let parsed = Config::parse(&file, &self.config_text(&data, &data)?, KINDS);
         let parsed = parsed.map_err(name_flag)?;
         encryption::require_verified_server(&parsed)?;
         let mut upstream = parsed.upstream;
-        match (&mut upstream, written.as_deref().or(self.mysql.as_deref())) {
-            (Upstream::Postgres(server), Some(url)) => postgres::try_connection(server, url)?,
-            (Upstream::Mysql(server), Some(url)) => mysql::add_password(server, url)?,
-            _ => {}
+        if let Some(url) = written.as_deref().or(self.mysql.as_deref()) {
+            if let Some(server) = upstream.get_mut() {
+                postgres::try_connection(server, url)?;
+            } else if let Some(server) = upstream.get_mut() {
+                mysql::add_password(server, url)?;
+            }
         }
         if !self.uninstall {
             encryption::require_local_clients(&upstream, self.listen)?;
         }
-        let own = match &upstream {
-            Upstream::Mysql(administrator) => Upstream::Mysql(mysql::for_gateway(administrator)),
-            other => other.clone(),
+        let own = match upstream.get() {
+            Some(administrator) => Upstream::new(mysql::for_gateway(administrator)),
+            None => upstream.clone(),
         };
-        let highest = match (&upstream, &own) {
+        let highest = match (AnySection::of(&upstream), AnySection::of(&own)) {
             _ if self.uninstall => {
                 removal::require_removable(&upstream, self.mysql.as_deref())?;
-                return uninstall::from(own, &file, false, self.mysql.as_deref(), None);
+                return uninstall::from(&own, &file, false, self.mysql.as_deref(), None);
             }
-            (Upstream::Postgres(config), _) => postgres::install(config, self.ignore_publications)?,
-            (Upstream::Mysql(administrator), Upstream::Mysql(own)) => {
+            (AnySection::Postgres(config), _) => postgres::install(config, self.ignore_publications)?,
+            (AnySection::Mysql(administrator), AnySection::Mysql(own)) => {
                 mysql::install(administrator, own, self.mysql.as_deref())?
             }
             _ => None,
@@ -151,22 +155,22 @@ impl DevArgs {
             }
         };
         let text = self.config_text(&client_config, &data)?;
-        let mut config = Config::parse(&file, &text)?;
+        let mut config = Config::parse(&file, &text, KINDS)?;
         config.upstream = own;
         config.records_cells = false;
         config.metrics = cell.as_ref().and_then(|cell| match forwarder {
             Some(_) => console::prepare(Path::new(directory::CLIENT_CONFIG), cell),
             None => console::prepare(&cell.client_config(), cell),
         });
-        if let Upstream::Postgres(server) = &mut config.upstream {
+        if let Some(server) = config.upstream.get_mut::<PostgresConfig>() {
             // A developer often has only one role. Local clients gain nothing by that, unless the
             // server trusts this process's user on a Unix socket.
             let is_tcp = !server.host.starts_with('/') && server.other_hosts.is_empty();
             server.shares_role = is_tcp && self.listen.ip().is_loopback();
         }
-        let database = match upstream {
-            Upstream::Postgres(server) => Some(Database::Postgres(Box::new(server))),
-            Upstream::Mysql(server) => Some(Database::Mysql(Box::new(server))),
+        let database = match AnySection::of(&upstream) {
+            AnySection::Postgres(server) => Some(Database::Postgres(Box::new(server.clone()))),
+            AnySection::Mysql(server) => Some(Database::Mysql(Box::new(server.clone()))),
             _ => None,
         };
         match (forwarder, database, &cell) {

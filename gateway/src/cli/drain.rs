@@ -8,6 +8,7 @@ use lockd_runtime::monitoring;
 
 use super::report::unreachable;
 use super::{CHECK_FAILED, CONFIG, Failure, output, runtime};
+use crate::kinds::KINDS;
 use crate::config::Config;
 use crate::net::draining::Progress;
 
@@ -16,7 +17,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Tells the running gateway to drain, and returns when no client is connected any more.
 pub(super) fn run(file: &Path, timeout: Option<Duration>) -> Result<(), Failure> {
-    let config = Config::load(file)?;
+    let config = Config::load(file, KINDS)?;
     let Some(address) = &config.metrics else {
         return Err(Failure {
             code: CONFIG,

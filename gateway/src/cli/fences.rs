@@ -11,6 +11,8 @@ use serde_json::json;
 
 use super::report::{ask_http, unexpected, unreachable};
 use super::{CONFIG, Failure, output, runtime};
+use crate::kinds::AnySection;
+use crate::kinds::KINDS;
 use crate::admission::gateway::{self, Backend};
 use crate::backend::http::control::{Question, Reply};
 use crate::backend::mysql::Mysql;
@@ -26,13 +28,13 @@ use crate::telemetry::{Carried, LockFence, Report, Selection, sort_newest_first}
 
 /// Prints the highest token admitted for each lock.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
-    let config = at_primary(Config::load(file)?)?;
-    let mut fences = match &config.upstream {
-        Upstream::Postgres(server) => of_server::<Postgres>(&config, server)?,
-        Upstream::Mysql(server) => of_server::<Mysql>(&config, server)?,
-        Upstream::Redis(server) => of_server::<Redis>(&config, server)?,
-        Upstream::Http(server) => of_http(file, server)?,
-        Upstream::Store(store) => of_store(&config, store)?,
+    let config = at_primary(Config::load(file, KINDS)?)?;
+    let mut fences = match AnySection::of(&config.upstream) {
+        AnySection::Postgres(server) => of_server::<Postgres>(&config, server)?,
+        AnySection::Mysql(server) => of_server::<Mysql>(&config, server)?,
+        AnySection::Redis(server) => of_server::<Redis>(&config, server)?,
+        AnySection::Http(server) => of_http(file, server)?,
+        AnySection::Store(store) => of_store(&config, store)?,
     };
     let clients = clients(&config)?;
     if as_json {
@@ -46,7 +48,7 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
 
 /// Prints the highest token admitted for any lock, for `lockd init --tokens-above`.
 pub(super) fn highest(file: &Path) -> Result<(), Failure> {
-    let Some(highest) = highest_token(&Config::load(file)?)? else {
+    let Some(highest) = highest_token(&Config::load(file, KINDS)?)? else {
         return Err(Failure {
             code: CONFIG,
             message: format!(
@@ -62,15 +64,15 @@ pub(super) fn highest(file: &Path) -> Result<(), Failure> {
 /// Returns the highest token admitted for any lock, unless the server keeps no marks.
 pub(super) fn highest_token(config: &Config) -> Result<Option<Token>, Failure> {
     let config = at_primary(config.clone())?;
-    Ok(Some(match &config.upstream {
-        Upstream::Postgres(server) => ask(own_connections::<Postgres>(&config, server)?.highest())?,
-        Upstream::Mysql(server) => ask(own_connections::<Mysql>(&config, server)?.highest())?,
-        Upstream::Redis(server) => ask(own_connections::<Redis>(&config, server)?.highest())?,
-        Upstream::Store(store) => {
+    Ok(Some(match AnySection::of(&config.upstream) {
+        AnySection::Postgres(server) => ask(own_connections::<Postgres>(&config, server)?.highest())?,
+        AnySection::Mysql(server) => ask(own_connections::<Mysql>(&config, server)?.highest())?,
+        AnySection::Redis(server) => ask(own_connections::<Redis>(&config, server)?.highest())?,
+        AnySection::Store(store) => {
             let highest = marks_of_store(&config, store)?.highest;
             Token(highest.parse().map_err(unreachable)?)
         }
-        Upstream::Http(_) => return Ok(None),
+        AnySection::Http(_) => return Ok(None),
     }))
 }
 
@@ -126,7 +128,7 @@ fn marks_of_store(config: &Config, store: &StoreConfig) -> Result<Marks, Failure
     if let Ok(marks) = asked {
         return Ok(marks);
     }
-    let (store, _writer) = Store::open(&store.data).map_err(ServeError::Store)?;
+    let (store, _writer) = Store::open(&store.data).map_err(|error| ServeError::Backend(error.into()))?;
     let marks = store.marks().map_err(unreachable)?.into_iter();
     let mark = |(lock, token): (String, Token)| Carried {
         lock,

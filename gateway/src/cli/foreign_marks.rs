@@ -6,7 +6,7 @@ use std::time::Duration;
 use lockd_protocol::types::Token;
 
 use super::{fences, runtime, uninstall};
-use crate::config::{Config, LockService, Upstream};
+use crate::config::{Config, LockService};
 use crate::process::lock_service::Locks;
 use crate::telemetry::findings::Finding;
 
@@ -52,7 +52,7 @@ fn newest(service: &LockService) -> Result<Token, String> {
 
 fn remedy(config: &Config, highest: Token) -> String {
     let mut steps = vec!["check that the configuration names the right lock service".to_owned()];
-    if !matches!(config.upstream, Upstream::Store(_)) {
+    if config.upstream.remote().is_some() {
         steps.push(
             "in a copy of another database, stop the gateways, and run `gateway uninstall` and \
              `gateway install`"

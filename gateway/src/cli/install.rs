@@ -4,10 +4,12 @@ use std::path::Path;
 
 use super::report::{fenced_by, print_findings, print_other_cells};
 use super::{Failure, admin_url, nothing_to_install, output, runtime};
+use crate::kinds::AnySection;
+use crate::kinds::KINDS;
 use crate::backend::mysql;
 use crate::backend::postgres::{self, sql::Options};
 use crate::backend::redis;
-use crate::config::{Config, Policy, PostgresConfig, Upstream};
+use crate::config::{Config, Policy, PostgresConfig};
 use crate::net::topology;
 use crate::process::server_certificates::require_verified;
 use crate::rules::TableRule;
@@ -21,12 +23,11 @@ pub(super) fn run(
     admin: Option<&str>,
     options: Options,
 ) -> Result<(), Failure> {
-    let config = Config::load(file)?;
+    let config = Config::load(file, KINDS)?;
     if !print {
         print_findings(&advice::findings(&config));
         runtime()?.block_on(require_verified(&config))?;
     }
-    let upstream = config.upstream.clone();
     let note_other_cells = || print_other_cells(&config, admin);
     let note_failover = |is_upgrade: bool| -> Result<(), Failure> {
         if is_upgrade {
@@ -35,16 +36,16 @@ pub(super) fn run(
         }
         Ok(())
     };
-    admin_url::require_configured(admin, &upstream)?;
-    match upstream {
-        Upstream::Postgres(config) if print => {
-            output::print(&postgres::sql::install_with(&config, options))?
+    admin_url::require_configured(admin, &config.upstream)?;
+    match AnySection::of(&config.upstream) {
+        AnySection::Postgres(config) if print => {
+            output::print(&postgres::sql::install_with(config, options))?
         }
-        Upstream::Postgres(config) => {
-            let announced = runtime()?.block_on(postgres::check::before_install(&config, admin))?;
+        AnySection::Postgres(config) => {
+            let announced = runtime()?.block_on(postgres::check::before_install(config, admin))?;
             print_findings(&announced);
-            let is_old = runtime()?.block_on(postgres::survey::ignores_replicas(&config, admin))?;
-            let mut notes = into_postgres(&config, admin, options)?;
+            let is_old = runtime()?.block_on(postgres::survey::ignores_replicas(config, admin))?;
+            let mut notes = into_postgres(config, admin, options)?;
             notes.retain(|note| !announced.contains(note));
             print_findings(&notes);
             note_other_cells()?;
@@ -57,23 +58,23 @@ pub(super) fn run(
                 )),
             }
         }
-        Upstream::Mysql(config) if print => output::print(&mysql::install::sql(&config))?,
-        Upstream::Mysql(config) => {
-            print_findings(&runtime()?.block_on(mysql::survey::before_install(&config, admin))?);
-            let is_old = runtime()?.block_on(mysql::survey::ignores_replicas(&config, admin))?;
-            let notes = runtime()?.block_on(mysql::install::install(&config, admin))?;
+        AnySection::Mysql(config) if print => output::print(&mysql::install::sql(config))?,
+        AnySection::Mysql(config) => {
+            print_findings(&runtime()?.block_on(mysql::survey::before_install(config, admin))?);
+            let is_old = runtime()?.block_on(mysql::survey::ignores_replicas(config, admin))?;
+            let notes = runtime()?.block_on(mysql::install::install(config, admin))?;
             print_findings(&notes);
             note_other_cells()?;
             note_failover(is_old)?;
             print_installed(&config.guards);
         }
-        Upstream::Redis(config) if print => output::print(&redis::install::text(&config))?,
-        Upstream::Redis(config) => {
-            let left_to_do = runtime()?.block_on(redis::install::install(&config, admin))?;
+        AnySection::Redis(config) if print => output::print(&redis::install::text(config))?,
+        AnySection::Redis(config) => {
+            let left_to_do = runtime()?.block_on(redis::install::install(config, admin))?;
             print_findings(&left_to_do);
             print_rules_hold(config.guards.len());
         }
-        Upstream::Store(_) | Upstream::Http(_) => return Err(nothing_to_install(file)),
+        AnySection::Store(_) | AnySection::Http(_) => return Err(nothing_to_install(file)),
     }
     Ok(())
 }

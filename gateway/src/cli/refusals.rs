@@ -9,20 +9,21 @@ use serde_json::json;
 
 use super::fences::{ask, at_primary, clients, own_connections};
 use super::{Failure, UNREACHABLE, output};
+use crate::kinds::KINDS;
 use crate::backend::postgres::Postgres;
-use crate::config::{Config, Policy, Upstream};
+use crate::config::{Config, Policy};
 use crate::limits::FENCES_LISTED_MAX;
 use crate::telemetry::{FencedOut, Listed};
 
 /// Prints refusals, the most frequent first.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
-    let mut config = Config::load(file)?;
+    let mut config = Config::load(file, KINDS)?;
     if config.policy == Policy::Observe {
         config = at_primary(config)?;
     }
     let mut refusals = Vec::new();
     let mut noted_elsewhere = false;
-    if let (Policy::Observe, Upstream::Postgres(server)) = (config.policy, &config.upstream) {
+    if let (Policy::Observe, Some(server)) = (config.policy, config.upstream.get()) {
         noted_elsewhere = true;
         let admin = own_connections::<Postgres>(&config, server)?;
         let most = i32::try_from(FENCES_LISTED_MAX).unwrap_or(i32::MAX);

@@ -26,9 +26,10 @@ use self::identity::Identity;
 use self::instance::Instance;
 use self::service::Service;
 use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report, runtime};
+use crate::kinds::KINDS;
 use crate::backend::installed::Installed;
 use crate::backend::postgres::sql::Options;
-use crate::config::{Config, Upstream, machine_role, variable};
+use crate::config::{Config, MysqlConfig, machine_role, variable};
 use crate::process::server_certificates::require_verified;
 use crate::telemetry::findings::Finding;
 
@@ -125,7 +126,7 @@ impl SetupArgs {
             warn(service.apply(&files.config, &identity)?, &identity);
             return Ok(());
         }
-        let config = Config::load(&files.path)?;
+        let config = Config::load(&files.path, KINDS)?;
         let database = Database::new(&config, &self.admin)?;
         let database = database.with_ca_command(files.ca_command.as_deref());
         database.install(self.options())?;
@@ -195,7 +196,7 @@ impl SetupArgs {
     ) -> Result<Vec<Finding>, Failure> {
         let mut notes = planned.side_effects()?;
         notes.extend(planned.low_connection_limit()?);
-        if self.name.is_some() && matches!(config.upstream, Upstream::Mysql(_)) {
+        if self.name.is_some() && config.upstream.get::<MysqlConfig>().is_some() {
             notes.push(Finding::note(SHARED_FENCE, None));
         }
         report::print_findings(&notes);

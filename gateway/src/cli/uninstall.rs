@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use super::report::print_findings;
 use super::{Failure, admin_url, nothing_to_install, output, runtime};
+use crate::kinds::AnySection;
+use crate::kinds::KINDS;
 use crate::backend::mysql;
 use crate::backend::postgres;
 use crate::backend::redis;
@@ -18,15 +20,15 @@ const LOOK_PAUSE: Duration = Duration::from_millis(200);
 
 /// Removes the fence from the configured server, or prints the commands that would.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
-    let upstream = Config::load(file)?.upstream;
+    let upstream = Config::load(file, KINDS)?.upstream;
     let reminder = setup_reminder(&upstream);
-    from(upstream, file, print, admin, reminder)
+    from(&upstream, file, print, admin, reminder)
 }
 
 /// Returns the step that a reinstallation needs besides `install`, if `gateway setup` supports this
 /// kind of server. Other machines may have used that command even if this one has not.
 pub(super) fn setup_reminder(upstream: &Upstream) -> Option<&'static str> {
-    matches!(upstream, Upstream::Postgres(_) | Upstream::Mysql(_)).then_some(
+    upstream.kind().is_sql.then_some(
         "to use the fence again, repeat `gateway setup` on each machine that was set up with it: \
          `uninstall` removes the roles of all machines, and `install` restores only one",
     )
@@ -35,40 +37,40 @@ pub(super) fn setup_reminder(upstream: &Upstream) -> Option<&'static str> {
 /// Like [`run`], for the server of a configuration that is already loaded from `file`. Prints
 /// `reminder` after a removal.
 pub(super) fn from(
-    upstream: Upstream,
+    upstream: &Upstream,
     file: &Path,
     print: bool,
     admin: Option<&str>,
     reminder: Option<&str>,
 ) -> Result<(), Failure> {
-    admin_url::require_configured(admin, &upstream)?;
+    admin_url::require_configured(admin, upstream)?;
     let connected = match print {
         true => None,
-        false => connected_gateways(&upstream, admin)?,
+        false => connected_gateways(upstream, admin)?,
     };
-    let mut left = match upstream {
-        Upstream::Postgres(config) if print => {
-            output::print(&postgres::uninstall::sql(&config))?;
+    let mut left = match AnySection::of(upstream) {
+        AnySection::Postgres(config) if print => {
+            output::print(&postgres::uninstall::sql(config))?;
             return Ok(());
         }
-        Upstream::Postgres(config) => {
-            runtime()?.block_on(postgres::uninstall::uninstall(&config, admin))?
+        AnySection::Postgres(config) => {
+            runtime()?.block_on(postgres::uninstall::uninstall(config, admin))?
         }
-        Upstream::Mysql(config) if print => {
-            output::print(&mysql::uninstall::sql(&config))?;
+        AnySection::Mysql(config) if print => {
+            output::print(&mysql::uninstall::sql(config))?;
             return Ok(());
         }
-        Upstream::Mysql(config) => {
-            runtime()?.block_on(mysql::uninstall::uninstall(&config, admin))?
+        AnySection::Mysql(config) => {
+            runtime()?.block_on(mysql::uninstall::uninstall(config, admin))?
         }
-        Upstream::Redis(config) if print => {
-            output::print(&redis::uninstall::text(&config))?;
+        AnySection::Redis(config) if print => {
+            output::print(&redis::uninstall::text(config))?;
             return Ok(());
         }
-        Upstream::Redis(config) => {
-            runtime()?.block_on(redis::uninstall::uninstall(&config, admin))?
+        AnySection::Redis(config) => {
+            runtime()?.block_on(redis::uninstall::uninstall(config, admin))?
         }
-        Upstream::Store(_) | Upstream::Http(_) => return Err(nothing_to_install(file)),
+        AnySection::Store(_) | AnySection::Http(_) => return Err(nothing_to_install(file)),
     };
     left.extend(connected.map(|gateways| {
         Finding::note(
@@ -93,11 +95,11 @@ pub(super) fn connected_gateways(
         if look > 0 {
             std::thread::sleep(LOOK_PAUSE);
         }
-        let listed = match upstream {
-            Upstream::Postgres(it) => runtime.block_on(postgres::uninstall::gateways(it, admin)),
-            Upstream::Mysql(it) => runtime.block_on(mysql::uninstall::gateways(it, admin)),
-            Upstream::Redis(it) => runtime.block_on(redis::uninstall::gateways(it, admin)),
-            Upstream::Store(_) | Upstream::Http(_) => return Ok(None),
+        let listed = match AnySection::of(upstream) {
+            AnySection::Postgres(it) => runtime.block_on(postgres::uninstall::gateways(it, admin)),
+            AnySection::Mysql(it) => runtime.block_on(mysql::uninstall::gateways(it, admin)),
+            AnySection::Redis(it) => runtime.block_on(redis::uninstall::gateways(it, admin)),
+            AnySection::Store(_) | AnySection::Http(_) => return Ok(None),
         };
         gateways = listed.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot list the connected gateways");

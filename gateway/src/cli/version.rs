@@ -6,6 +6,7 @@ use lockd_protocol::limits::{CLIENT_PROTOCOL_VERSION, CLIENT_PROTOCOL_VERSION_MA
 use lockd_protocol::ticket;
 use lockd_runtime::version;
 
+use crate::kinds::AnySection;
 use crate::backend::{mysql, postgres};
 use crate::config::Upstream;
 use crate::process::in_use;
@@ -26,10 +27,10 @@ pub(super) static LONG: LazyLock<String> = LazyLock::new(|| {
 /// Names this program's build, and its fence for `upstream` if that has a version.
 pub(super) fn for_server(upstream: &Upstream) -> String {
     let build = in_use::build();
-    let fence = match upstream {
-        Upstream::Postgres(_) => postgres::check::fence_version(),
-        Upstream::Mysql(_) => mysql::check::fence_version(),
-        Upstream::Redis(_) | Upstream::Http(_) | Upstream::Store(_) => {
+    let fence = match AnySection::of(upstream) {
+        AnySection::Postgres(_) => postgres::check::fence_version(),
+        AnySection::Mysql(_) => mysql::check::fence_version(),
+        AnySection::Redis(_) | AnySection::Http(_) | AnySection::Store(_) => {
             return format!("gateway {build}");
         }
     };

@@ -25,11 +25,8 @@ pub(crate) struct Destination {
 impl Destination {
     /// Returns whether a configuration has exactly these servers, however its file spells them.
     pub(crate) fn has_servers_of(&self, upstream: &Upstream) -> bool {
-        match upstream {
-            Upstream::Postgres(it) => it.endpoints() == self.servers,
-            Upstream::Mysql(it) => it.endpoints() == self.servers,
-            _ => false,
-        }
+        let server = upstream.sql_server();
+        server.is_some_and(|it| it.endpoints == self.servers)
     }
 
     /// Parses the URL. A server is verified if it is remote or has a `ca`, unless the URL itself

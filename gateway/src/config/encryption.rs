@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use lockd_runtime::listen::Address;
 use serde::Deserialize;
 
-use super::server::{SYSTEM_AUTHORITIES, Section, system_authorities};
-use super::{Config, ConfigError, Endpoint, TlsFiles, Upstream, UpstreamTls, Wrong, wrong};
+use super::server::{SYSTEM_AUTHORITIES, SectionName, system_authorities};
+use super::{Config, ConfigError, Endpoint, TlsFiles, UpstreamTls, Wrong, kind, wrong};
 
 /// `[tls]` as deserialized.
 #[derive(Deserialize)]
@@ -39,7 +39,7 @@ impl RawTls {
     }
 }
 
-impl Section {
+impl SectionName {
     /// Returns the TLS mode and the authorities for these servers. `stated` is the file's mode.
     pub(super) fn encryption(
         self,
@@ -75,37 +75,6 @@ pub(super) fn by_default(
     (UpstreamTls::VerifyFull, ca.or(Some(usual.into())))
 }
 
-impl Upstream {
-    /// Returns the strongest TLS mode of the connections to the server and its pooler.
-    pub(crate) fn tls_mode(&self) -> UpstreamTls {
-        match self {
-            Upstream::Postgres(it) => {
-                let pooler = it.pooler.iter().map(|it| (it.host.clone(), it.tls));
-                let servers = it.endpoints().into_iter().map(|at| (at.host, it.tls));
-                // As in libpq, the mode does not apply to a Unix socket.
-                let by_tcp = servers.chain(pooler).filter(|it| !it.0.starts_with('/'));
-                by_tcp.map(|(_, tls)| tls).max().unwrap_or_default()
-            }
-            Upstream::Mysql(it) => it.tls,
-            Upstream::Redis(it) => it.tls,
-            Upstream::Http(it) => it.tls,
-            Upstream::Store(_) => UpstreamTls::Disable,
-        }
-    }
-
-    /// Whether the file leaves the TLS mode of a server or its pooler to the gateway.
-    pub(crate) fn has_default_tls(&self) -> bool {
-        match self {
-            Upstream::Postgres(it) => {
-                it.tls_is_default || it.pooler.as_ref().is_some_and(|it| it.tls_is_default)
-            }
-            Upstream::Mysql(it) => it.tls_is_default,
-            Upstream::Redis(it) => it.tls_is_default,
-            Upstream::Http(_) | Upstream::Store(_) => false,
-        }
-    }
-}
-
 impl Config {
     /// Fails if a gateway at `listen`, with this mode towards its server, must state `required`
     /// and does not. The file shows neither the address of an inherited socket, nor the mode of the
@@ -131,7 +100,7 @@ impl Config {
         }
         let missing = format!("is missing: other machines can reach {listen}");
         let reason = match &self.tls {
-            Some(_) if self.upstream.is_sql() => format!(
+            Some(_) if self.upstream.kind().is_sql => format!(
                 "{missing}, and could connect without TLS. Add `required = true` to [tls], or \
                  `required = false` to serve such clients"
             ),
@@ -150,22 +119,12 @@ impl Config {
 
     /// Names the line that a gateway without any TLS lacks, so that one edit mends its file.
     fn plain_server_advice(&self) -> String {
-        let is_verified = |is_default, tls| is_default && tls != UpstreamTls::Disable;
-        let section = match &self.upstream {
-            Upstream::Postgres(it) => {
-                let pooler = it.pooler.as_ref();
-                let of_pooler = pooler.is_some_and(|it| is_verified(it.tls_is_default, it.tls));
-                match (is_verified(it.tls_is_default, it.tls), of_pooler) {
-                    (true, true) => "[postgres] and [postgres.pooler]",
-                    (true, false) => "[postgres]",
-                    (false, true) => "[postgres.pooler]",
-                    (false, false) => return String::new(),
-                }
-            }
-            Upstream::Mysql(it) if it.tls_is_default => "[mysql]",
-            Upstream::Redis(it) if it.tls_is_default => "[redis]",
-            _ => return String::new(),
-        };
+        let mut verified = self.upstream.default_tls();
+        verified.retain(|(_, tls)| *tls != UpstreamTls::Disable);
+        if verified.is_empty() {
+            return String::new();
+        }
+        let section = kind::in_words(verified.into_iter().map(|(name, _)| name));
         format!("\nIf the server has no TLS, add this to {section} instead:\ntls = \"disable\"")
     }
 }

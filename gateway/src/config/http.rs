@@ -9,8 +9,9 @@ use lockd_protocol::types::LockName;
 use serde::Deserialize;
 
 use super::http_url::HttpUrl;
-use super::server::{self, Section, UpstreamTls};
-use super::{RawGuard, Wrong, wrong};
+use super::server::{self, SectionName, UpstreamTls};
+use super::kind::{Context, RawSection};
+use super::{Upstream, RawGuard, Wrong, wrong};
 use crate::limits::ANSWER_TIMEOUT_DEFAULT;
 use crate::rules::http::{Free, PathGuard, PathRules};
 
@@ -58,7 +59,7 @@ pub struct HttpConfig {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Raw {
+pub(crate) struct Raw {
     url: String,
     ca: Option<PathBuf>,
     lock: String,
@@ -88,10 +89,16 @@ enum Preconditions {
     Required,
 }
 
-const SECTION: Section = Section("http");
+const SECTION: SectionName = SectionName("http");
+
+impl RawSection for Raw {
+    fn validate(self: Box<Raw>, context: &Context<'_>) -> Result<Upstream, Wrong> {
+        self.check(context.dir, context.guards).map(Upstream::new)
+    }
+}
 
 impl Raw {
-    pub(super) fn check(self, dir: &Path, guards: &[RawGuard]) -> Result<HttpConfig, Wrong> {
+    fn check(self, dir: &Path, guards: &[RawGuard]) -> Result<HttpConfig, Wrong> {
         let server = HttpUrl::parse(&self.url).or_else(|reason| SECTION.wrong("url", reason))?;
         let lock = LockName::new(&self.lock);
         let lock = lock.or_else(|error| SECTION.wrong("lock", error.to_string()))?;
@@ -202,7 +209,7 @@ fn path_rules(guards: &[RawGuard], free: &[String]) -> Result<PathRules, Wrong> 
 #[cfg(test)]
 mod tests {
     use super::super::tests::parse;
-    use super::super::{Policy, Upstream};
+    use super::super::{Policy};
     use super::*;
 
     const HTTP: &str = r#"
@@ -220,10 +227,7 @@ mod tests {
     "#;
 
     fn http(text: &str) -> HttpConfig {
-        match parse(text).unwrap().upstream {
-            Upstream::Http(http) => http,
-            _ => panic!("not HTTP"),
-        }
+        parse(text).unwrap().upstream.get::<HttpConfig>().unwrap().clone()
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::http_url::HttpUrl;
-use super::server::{Section, current_password, system_authorities};
+use super::server::{SectionName, current_password, system_authorities};
 use super::{RawCell, TlsFiles, Wrong, wrong};
 use crate::limits::LOCK_MEMBERS_MAX;
 
@@ -78,7 +78,7 @@ enum Service {
     Zookeeper,
 }
 
-const SECTION: Section = Section("locks");
+const SECTION: SectionName = SectionName("locks");
 
 /// Returns the one configured lock service. Only lockd supports eager fencing.
 pub(super) fn check(

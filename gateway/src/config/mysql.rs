@@ -5,11 +5,13 @@ use std::path::{Path, PathBuf};
 
 use lockd_protocol::pattern::shortened;
 use mysql_async::Opts;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
+use super::kind::{Context, RawSection};
 use super::mysql_url::MysqlUrl;
-use super::server::{Section, UpstreamTls};
-use super::sql::Raw;
-use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
+use super::server::{SectionName, UpstreamTls};
+use super::{Endpoint, RawGuard, TlsFiles, Upstream, Wrong, wrong};
 use crate::rules::TableRule;
 
 pub(super) const PORT_DEFAULT: u16 = 3306;
@@ -66,9 +68,47 @@ impl MysqlConfig {
     }
 }
 
+/// `[mysql]` as deserialized.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Raw {
+    url: Option<String>,
+    host: Option<String>,
+    port: Option<u16>,
+    database: Option<String>,
+    user: Option<String>,
+    password: Option<String>,
+    password_file: Option<PathBuf>,
+    tls: Option<UpstreamTls>,
+    ca: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+    #[serde(default)]
+    allow_superusers: bool,
+    admin_connections: Option<usize>,
+    #[serde(default)]
+    eager: bool,
+    /// Has no effect. Files may still have this key, and an unknown one stops the gateway.
+    #[serde(default, rename = "fence_connections")]
+    _fence_connections: bool,
+    #[serde(default)]
+    fenced_users: Vec<String>,
+    // The remaining keys are known only so that the error can name their section.
+    mode: Option<IgnoredAny>,
+    unguarded: Option<IgnoredAny>,
+    pooler: Option<IgnoredAny>,
+}
+
+impl RawSection for Raw {
+    fn validate(self: Box<Raw>, context: &Context<'_>) -> Result<Upstream, Wrong> {
+        self.check(context).map(Upstream::new)
+    }
+}
+
 impl Raw {
-    pub(super) fn for_mysql(self, dir: &Path, guards: &[RawGuard]) -> Result<MysqlConfig, Wrong> {
-        let section = Section("mysql");
+    fn check(self, context: &Context<'_>) -> Result<MysqlConfig, Wrong> {
+        let Context { dir, guards, .. } = *context;
+        let section = SectionName("mysql");
         let foreign = [
             self.mode.map(|_| "mode"),
             self.unguarded.map(|_| "unguarded"),
@@ -120,7 +160,7 @@ impl Raw {
             address: None,
             other_hosts,
             identity: section.identity(dir, tls, self.certificate, self.key)?,
-            clients_need_tls: false,
+            clients_need_tls: context.requires_tls,
             user: needed("user", self.user, from_url(Opts::user))?,
             password: password.or(from_url(Opts::pass).map(str::to_owned)),
             password_file: self.password_file.map(|file| dir.join(file)),
@@ -178,7 +218,6 @@ fn table_rule(table: &str, guard: &RawGuard, database: Option<&str>) -> Result<T
 
 #[cfg(test)]
 mod tests {
-    use super::super::Upstream;
     use super::super::tests::parse;
     use super::*;
 
@@ -194,10 +233,7 @@ mod tests {
     "#;
 
     fn mysql(text: &str) -> MysqlConfig {
-        match parse(text).unwrap().upstream {
-            Upstream::Mysql(mysql) => mysql,
-            _ => panic!("not MariaDB"),
-        }
+        parse(text).unwrap().upstream.get::<MysqlConfig>().unwrap().clone()
     }
 
     #[test]
@@ -239,9 +275,7 @@ mod tests {
         ] {
             let text = MYSQL.replacen("3307/shop", url, 1);
             let config = parse(&text.replacen("[mysql]\n", &format!("[mysql]\n{more}"), 1));
-            let Upstream::Mysql(config) = config.unwrap().upstream else {
-                panic!("not MariaDB")
-            };
+            let config = config.unwrap().upstream.get::<MysqlConfig>().unwrap().clone();
             assert_eq!(config.tls, expected);
         }
     }

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
+use super::kind::{Context, RawSection};
 use super::postgres_url::{PORT_DEFAULT, PostgresUrl};
-use super::server::{Section, UpstreamTls};
-use super::sql::Raw;
+use super::server::{SectionName, UpstreamTls};
 use super::url::AMBIGUOUS;
-use super::{Endpoint, Policy, RawGuard, TlsFiles, Wrong, wrong};
+use super::{Endpoint, Policy, TlsFiles, Upstream, Wrong, wrong};
 use crate::rules::TableRule;
 
 /// How the database identifies a writer.
@@ -117,9 +117,39 @@ impl PostgresConfig {
     }
 }
 
+/// `[postgres]` as deserialized.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct RawPooler {
+pub(crate) struct Raw {
+    url: Option<String>,
+    host: Option<String>,
+    port: Option<u16>,
+    database: Option<String>,
+    user: Option<String>,
+    password: Option<String>,
+    password_file: Option<PathBuf>,
+    tls: Option<UpstreamTls>,
+    ca: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+    #[serde(default)]
+    allow_superusers: bool,
+    admin_connections: Option<usize>,
+    #[serde(default)]
+    eager: bool,
+    /// Has no effect. Files may still have this key, and an unknown one stops the gateway.
+    #[serde(default, rename = "fence_connections")]
+    _fence_connections: bool,
+    #[serde(default)]
+    fenced_users: Vec<String>,
+    mode: Option<FenceMode>,
+    unguarded: Option<Unguarded>,
+    pooler: Option<RawPooler>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawPooler {
     host: String,
     port: u16,
     tls: Option<UpstreamTls>,
@@ -129,7 +159,7 @@ pub(super) struct RawPooler {
 impl RawPooler {
     fn check(self, dir: &Path) -> Result<PoolerConfig, Wrong> {
         let pooler = [Endpoint::new(&self.host, self.port)];
-        let (tls, ca) = Section("postgres.pooler").encryption(dir, &pooler, self.tls, self.ca)?;
+        let (tls, ca) = SectionName("postgres.pooler").encryption(dir, &pooler, self.tls, self.ca)?;
         Ok(PoolerConfig {
             host: self.host,
             port: self.port,
@@ -140,14 +170,16 @@ impl RawPooler {
     }
 }
 
+impl RawSection for Raw {
+    fn validate(self: Box<Raw>, context: &Context<'_>) -> Result<Upstream, Wrong> {
+        self.check(context).map(Upstream::new)
+    }
+}
+
 impl Raw {
-    pub(super) fn for_postgres(
-        self,
-        dir: &Path,
-        guards: &[RawGuard],
-        policy: Policy,
-    ) -> Result<PostgresConfig, Wrong> {
-        let section = Section("postgres");
+    fn check(self, context: &Context<'_>) -> Result<PostgresConfig, Wrong> {
+        let Context { dir, guards, .. } = *context;
+        let section = SectionName("postgres");
         let from_url = self.url.as_deref().map(PostgresUrl::parse).transpose();
         let from_url = from_url.or_else(|reason| section.wrong("url", reason))?;
         let from_url = from_url.unwrap_or_default();
@@ -213,13 +245,13 @@ impl Raw {
             tls_is_default: stated.is_none(),
             ca,
             identity: section.identity(dir, tls, certificate, key)?,
-            clients_need_tls: false,
+            clients_need_tls: context.requires_tls,
             channel_binding: driver_config.get_channel_binding(),
             direct_tls,
             allow_superusers: self.allow_superusers,
             shares_role: false,
             admin_connections: section.admin_connections(self.admin_connections)?,
-            policy,
+            policy: context.policy,
             mode,
             eager: self.eager,
             fenced_users: section.fenced_users(self.fenced_users)?,
@@ -236,15 +268,13 @@ impl Raw {
 #[cfg(test)]
 mod tests {
     use super::super::tests::{POSTGRES, parse};
-    use super::super::{LockService, Upstream};
+    use super::super::{LockService};
     use super::*;
 
     #[test]
     fn a_url_is_split_into_its_fields() {
         let config = parse(POSTGRES).unwrap();
-        let Upstream::Postgres(postgres) = config.upstream else {
-            panic!("not PostgreSQL")
-        };
+        let postgres = config.upstream.get::<PostgresConfig>().unwrap().clone();
         assert_eq!(
             (postgres.host.as_str(), postgres.port),
             ("db.example", 5433)
@@ -268,9 +298,7 @@ mod tests {
             "other:5433/shop\"\nhost = \"one, two:5434\"",
         ] {
             let config = parse(&POSTGRES.replacen(url, several, 1)).unwrap();
-            let Upstream::Postgres(postgres) = config.upstream else {
-                panic!("not PostgreSQL")
-            };
+            let postgres = config.upstream.get::<PostgresConfig>().unwrap().clone();
             let both = [Endpoint::new("one", 5433), Endpoint::new("two", 5434)];
             assert_eq!(postgres.endpoints(), both);
         }
@@ -293,9 +321,7 @@ mod tests {
         let error = parse(&row).unwrap_err().to_string();
         assert!(error.contains("postgres.pooler") && error.contains("transaction"));
         let moded = row.replacen("[postgres]", "[postgres]\nmode = \"transaction\"", 1);
-        let Upstream::Postgres(postgres) = parse(&moded).unwrap().upstream else {
-            panic!("not PostgreSQL")
-        };
+        let postgres = parse(&moded).unwrap().upstream.get::<PostgresConfig>().unwrap().clone();
         assert_eq!(postgres.mode, FenceMode::Transaction);
         assert_eq!(postgres.pooler.unwrap().port, 6432);
     }

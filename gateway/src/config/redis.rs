@@ -7,8 +7,9 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 
-use super::server::{Section, UpstreamTls, current_password};
-use super::{Endpoint, RawGuard, TlsFiles, Wrong, encryption, wrong};
+use super::server::{SectionName, UpstreamTls, current_password};
+use super::kind::{Context, RawSection};
+use super::{Upstream, Endpoint, RawGuard, TlsFiles, Wrong, encryption, wrong};
 use crate::limits::{FREE_GLOBS_MAX, HOSTS_MAX};
 use crate::rules::redis::{FENCE_KEY, KeyGuard, KeyPattern};
 
@@ -176,7 +177,7 @@ pub struct RedisUser {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Raw {
+pub(crate) struct Raw {
     host: Option<String>,
     port: Option<u16>,
     sentinels: Option<Vec<String>>,
@@ -212,10 +213,16 @@ struct RawUser {
     channels: Option<Vec<String>>,
 }
 
-const SECTION: Section = Section("redis");
+const SECTION: SectionName = SectionName("redis");
+
+impl RawSection for Raw {
+    fn validate(self: Box<Raw>, context: &Context<'_>) -> Result<Upstream, Wrong> {
+        self.check(context.dir, context.guards).map(Upstream::new)
+    }
+}
 
 impl Raw {
-    pub(super) fn check(self, dir: &Path, guards: &[RawGuard]) -> Result<RedisConfig, Wrong> {
+    fn check(self, dir: &Path, guards: &[RawGuard]) -> Result<RedisConfig, Wrong> {
         let sentinel = self.sentinel(dir)?.map(Box::new);
         let (first, other_hosts) = match (&self.host, &sentinel) {
             (Some(host), None) => SECTION.hosts(host, self.port.unwrap_or(PORT_DEFAULT))?,

@@ -68,9 +68,9 @@ pub(crate) fn current_password(file: Option<&Path>, at_start: Option<&str>) -> O
 
 /// The name of a section of the configuration file, for errors about its fields.
 #[derive(Clone, Copy)]
-pub(super) struct Section(pub(super) &'static str);
+pub(super) struct SectionName(pub(super) &'static str);
 
-impl Section {
+impl SectionName {
     /// Checks the names in `fenced_users`.
     pub(super) fn fenced_users(self, users: Vec<String>) -> Result<Vec<String>, Wrong> {
         let is_plain = |user: &String| {

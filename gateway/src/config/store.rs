@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::{RawGuard, Wrong, wrong};
+use super::kind::{Context, RawSection};
+use super::{Upstream, RawGuard, Wrong, wrong};
 use crate::rules::KeyRules;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -19,14 +20,20 @@ pub struct StoreConfig {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Raw {
+pub(crate) struct Raw {
     data: PathBuf,
     #[serde(default)]
     eager: bool,
 }
 
+impl RawSection for Raw {
+    fn validate(self: Box<Raw>, context: &Context<'_>) -> Result<Upstream, Wrong> {
+        self.check(context.dir, context.guards).map(Upstream::new)
+    }
+}
+
 impl Raw {
-    pub(super) fn check(self, dir: &Path, guards: &[RawGuard]) -> Result<StoreConfig, Wrong> {
+    fn check(self, dir: &Path, guards: &[RawGuard]) -> Result<StoreConfig, Wrong> {
         Ok(StoreConfig {
             data: dir.join(self.data),
             eager: self.eager,
@@ -54,7 +61,6 @@ fn key_rules(guards: &[RawGuard]) -> Result<KeyRules, Wrong> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Upstream;
     use super::super::tests::parse;
     use super::*;
 
@@ -62,14 +68,10 @@ mod tests {
     fn a_store_without_rules_goes_by_path() {
         let text = "listen = \"127.0.0.1:0\"\n[store]\ndata = \"d\"\n\
                     [cell]\nclient_config = \"c\"\n";
-        let Upstream::Store(store) = parse(text).unwrap().upstream else {
-            panic!("not a store")
-        };
+        let store = parse(text).unwrap().upstream.get::<StoreConfig>().unwrap().clone();
         assert_eq!(store.rules, KeyRules::Path);
         let with_rule = format!("{text}[[guard]]\nkey = \"o/\"\nlock = \"o/%\"\n");
-        let Upstream::Store(store) = parse(&with_rule).unwrap().upstream else {
-            panic!()
-        };
+        let store = parse(&with_rule).unwrap().upstream.get::<StoreConfig>().unwrap().clone();
         assert!(matches!(store.rules, KeyRules::Prefixes(_)));
     }
 }

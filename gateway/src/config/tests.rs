@@ -1,6 +1,7 @@
 //! Tests of the settings that all gateways share.
 
 use super::*;
+use crate::kinds::KINDS;
 
 pub(super) const POSTGRES: &str = r#"
         listen = "127.0.0.1:0"
@@ -14,7 +15,7 @@ pub(super) const POSTGRES: &str = r#"
     "#;
 
 pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
-    Config::parse(Path::new("/etc/gateway/gateway.toml"), text)
+    Config::parse(Path::new("/etc/gateway/gateway.toml"), text, KINDS)
 }
 
 fn stall_timeout(lines: &str) -> (u64, Option<&'static str>) {
@@ -201,7 +202,7 @@ fn every_key_of_every_configuration_is_in_the_manual() {
         "[locks]",
     ] {
         let text = format!("{section}\nunknown = 1\n");
-        problems.push(files::parse::<Raw>(&text).err().expect(section));
+        problems.push(parse(&text).expect_err(section).to_string());
     }
     for section in ["", "[[member]]", "[snapshot]", "[scrub]", "[quota]"] {
         let text = format!("{section}\nunknown = 1\n");

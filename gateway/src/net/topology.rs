@@ -117,22 +117,9 @@ pub(crate) enum Role {
     Standby,
 }
 
-/// Returns the topology of a configuration, if the gateway follows that kind of server.
-pub(crate) fn of(upstream: &Upstream) -> Option<Arc<dyn Topology>> {
-    match upstream {
-        Upstream::Postgres(postgres) => Some(Arc::new(postgres.clone())),
-
-        Upstream::Mysql(mysql) => Some(Arc::new(mysql.clone())),
-
-        Upstream::Redis(redis) => Some(Arc::new(redis.clone())),
-
-        Upstream::Store(_) | Upstream::Http(_) => None,
-    }
-}
-
 /// Returns the configuration with its current primary as the only server.
 pub(crate) async fn locate(upstream: &Upstream) -> Result<Upstream, CallError> {
-    match of(upstream) {
+    match upstream.topology() {
         Some(topology) => Ok(topology.at(&find(&topology).await?)),
         None => Ok(upstream.clone()),
     }

@@ -16,9 +16,6 @@ use crate::net::stream::Stream;
 use crate::net::tls::{self, Connector, Outgoing, TlsError};
 use crate::net::wire::{Location, Wire};
 
-/// The end of [`DialError::NoTls`], which suits only a configuration that the operator has written.
-pub(crate) const NO_TLS_ADVICE: &str = "; set postgres.tls = \"disable\"";
-
 const CALL_FAILED: &str = "a call to the server failed";
 
 /// A server's address and TLS settings.
@@ -46,15 +43,14 @@ pub enum DialError {
         server: &'static str,
         address: String,
     },
-    /// The configuration requires TLS, and the server does not offer it.
-    #[error("the PostgreSQL server at {0} does not offer TLS{advice}", advice = NO_TLS_ADVICE)]
-    NoTls(String),
-    /// Only the administrator's URL requires TLS, and the server does not offer it.
-    #[error(
-        "the PostgreSQL server at {0} does not offer TLS, which the administrator's sslmode \
-         requires"
-    )]
-    NoTlsForAdministrator(String),
+    /// TLS is required, and the server does not offer it.
+    #[error("the {server} server at {address} does not offer TLS{advice}")]
+    NoTls {
+        server: &'static str,
+        address: String,
+        /// The end of the message, which depends on who requires TLS.
+        advice: &'static str,
+    },
 }
 
 /// The error of an admin call that failed, or whose outcome is unknown.
@@ -154,13 +150,18 @@ pub enum InstallError {
     /// A table or privilege is missing, or a different administrator is needed.
     #[error("{0}")]
     Missing(String),
-    /// MariaDB or MySQL refused a statement for lack of a privilege.
+    /// The server refused a statement for lack of a privilege.
     #[error(
         "this account lacks the rights to change the fence ({message}); name an administrator in \
-         --admin, as mysql://user@host (docs/operate/database.md lists all rights that an \
+         --admin, as {scheme}://user@host (docs/operate/database.md lists all rights that an \
          administrator needs)"
     )]
-    Denied { code: u16, message: String },
+    Denied {
+        code: u16,
+        message: String,
+        /// The scheme of this server's URLs.
+        scheme: &'static str,
+    },
     /// The administrator's URL names another database than the configuration.
     #[error("--admin: {reason}{alternative}")]
     OtherDatabase {
@@ -172,8 +173,8 @@ pub enum InstallError {
     #[error("--admin: {0}")]
     Url(String),
     /// The gateway's own user cannot remove itself.
-    #[error("name an administrator in --admin, as redis://user@host")]
-    NoAdministrator,
+    #[error("name an administrator in --admin, as {scheme}://user@host")]
+    NoAdministrator { scheme: &'static str },
 }
 
 impl InstallError {
@@ -210,8 +211,8 @@ impl CallError {
         })
     }
 
-    /// Builds the error for a Redis server's error reply.
-    pub(crate) fn of_redis(message: &str) -> CallError {
+    /// Builds the error for a reply whose first word is its code.
+    pub(crate) fn of_reply(message: &str) -> CallError {
         let code = message.split_ascii_whitespace().next().unwrap_or_default();
         CallError::Server(ErrorReply {
             code: code.to_owned(),
@@ -302,7 +303,7 @@ impl CallError {
     pub(crate) fn is_tls_failure(&self) -> bool {
         match self {
             CallError::Dial(DialError::Connect { source, .. }) => tls::is_cause_of(source),
-            CallError::Dial(DialError::NoTls(_) | DialError::NoTlsForAdministrator(_))
+            CallError::Dial(DialError::NoTls { .. })
             | CallError::Handshake { .. } => true,
             _ => false,
         }

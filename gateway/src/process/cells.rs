@@ -9,7 +9,6 @@ use std::time::Duration;
 use lockd_protocol::types::CellId;
 use tokio::sync::Mutex;
 
-use crate::backend::{mysql, postgres};
 use crate::config::{Config, LockService, Upstream};
 use crate::limits::RECHECK_TIMEOUT;
 use crate::lock_service::tickets::verifiers;
@@ -104,13 +103,10 @@ async fn exchange(
     admin_url: Option<&str>,
     added: &[CellId],
 ) -> Result<Vec<CellId>, InstallError> {
-    let exchanging = Box::pin(async {
-        match upstream {
-            Upstream::Postgres(server) => postgres::cells::exchange(server, admin_url, added).await,
-            Upstream::Mysql(server) => mysql::cells::exchange(server, admin_url, added).await,
-            Upstream::Redis(_) | Upstream::Store(_) | Upstream::Http(_) => Ok(Vec::new()),
-        }
-    });
+    let Some(list) = upstream.cell_list() else {
+        return Ok(Vec::new());
+    };
+    let exchanging = list.exchange(admin_url, added);
     let listed = tokio::time::timeout(RECHECK_TIMEOUT, exchanging).await;
     listed.map_err(|_| CallError::Timeout)?
 }
@@ -126,18 +122,11 @@ fn note(upstream: &Upstream, own: &[CellId], listed: &[CellId]) -> Option<Findin
          with higher tokens ends the other's holders, and shuts them out for good",
         others.join(", ")
     );
-    let verb = match upstream {
-        Upstream::Mysql(_) => "call",
-        _ => "select",
-    };
+    let list = upstream.cell_list()?;
     let advice = "check that the configuration names the right database and cell; if holders are \
                   already shut out, see docs/troubleshooting.md\n\
                   to forget a retired cell, run this as the fence's administrator:";
     let mut remedy = vec![advice.to_owned()];
-    remedy.extend(
-        others
-            .iter()
-            .map(|cell| format!("{verb} fence.forget_cell('{cell}');")),
-    );
+    remedy.extend(others.iter().map(|cell| list.removal(cell)));
     Some(Finding::note(what, Some(remedy.join("\n"))))
 }

@@ -1,8 +1,6 @@
 //! Errors that keep a gateway from serving.
 
 use super::server_certificates::Unverified;
-use crate::backend::http;
-use crate::backend::store::engine::OpenError;
 use crate::config::ConfigError;
 use crate::net::listen::Address;
 use crate::net::tls::TlsError;
@@ -17,9 +15,6 @@ pub enum ServeError {
     /// Certificates or keys cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The store cannot be opened.
-    #[error(transparent)]
-    Store(#[from] OpenError),
     /// The address cannot be listened on.
     #[error("cannot listen on {address}: {source}")]
     Listen {
@@ -35,19 +30,10 @@ pub enum ServeError {
     /// A remote server fails the verification that applies by default.
     #[error(transparent)]
     Unverified(#[from] Unverified),
-    /// The control socket cannot be used.
+    /// A backend cannot use a file of its own, such as a store or a control socket.
     #[error(transparent)]
-    Control(#[from] http::control::ControlError),
+    Backend(Box<dyn std::error::Error + Send + Sync>),
     /// The server's fence does not hold.
     #[error("{0}; run `gateway check` for all problems and their remedies")]
     Unguarded(String),
-}
-
-impl From<http::MakeError> for ServeError {
-    fn from(error: http::MakeError) -> ServeError {
-        match error {
-            http::MakeError::Tls(error) => ServeError::Tls(error),
-            http::MakeError::Control(error) => ServeError::Control(error),
-        }
-    }
 }

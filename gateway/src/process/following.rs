@@ -10,15 +10,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::checking::{check_within, missing_tls};
+use super::checking::check_within;
 use super::{ServeError, Server};
-use crate::config::{Config, Endpoint, Upstream};
+use crate::config::{Config, Endpoint};
 use crate::limits::{
-    FENCE_LOOK_TIMEOUT, SURVEY_PATIENCE, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT,
+    FENCE_LOOK_TIMEOUT, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT,
 };
-use crate::net::phase::{Phase, ServerProcess, Spared};
+use crate::net::phase::Phase;
 use crate::net::tasks::SpawnBoxed as _;
-use crate::net::topology::{self, Choice, Found, Listed, Primary, Survey, Topology};
+use crate::net::topology::{Choice, Found, Listed, Primary, Survey, Topology};
 use crate::telemetry::findings::Finding;
 
 /// Tracks which of a configuration's servers is the primary, and which one the gateway uses.
@@ -56,13 +56,13 @@ impl Following {
     }
 
     fn prepare(config: &Config, earlier: Option<&Server>) -> Option<(Arc<dyn Topology>, Survey)> {
-        let topology = topology::of(&config.upstream)?;
+        let topology = config.upstream.topology()?;
         let mut survey = Survey::new(Arc::clone(&topology));
         // Redis needs no terms, because each promotion changes its replication ID.
-        if config.upstream.is_sql() {
+        if config.upstream.kind().is_sql {
             survey = survey.with_failover(config.failover);
         }
-        if let Some(earlier) = earlier.filter(|it| share_sentinels(&it.config, config))
+        if let Some(earlier) = earlier.filter(|it| it.config.upstream.shares_epochs(&config.upstream))
             && let Some(following) = &earlier.following
         {
             survey = survey.after(&following.listed);
@@ -143,35 +143,6 @@ impl Following {
     }
 }
 
-/// Returns the state of the current gateway if `new` may be the SQL server `old` after a restart.
-fn phase_after_restart(upstream: &Upstream, old: &Found, new: &Found) -> Option<Phase> {
-    let [old_name, new_name] = [old, new].map(|it| Some(it.incarnation.rsplit_once('@')?.0));
-    let spared = match upstream {
-        _ if old.endpoint != new.endpoint => return None,
-        // Each session has asked for its server's ID.
-        Upstream::Postgres(_) => Spared::On(ServerProcess::of(&new.incarnation)),
-        // The ID is `HOST:PORT/SERVER_ID@START`, and two processes cannot share a host's port. But
-        // a replaced pod keeps its name, so the sessions from before the previous probe still end.
-        Upstream::Mysql(_) if old_name.is_some() && old_name == new_name => {
-            Spared::Since(Instant::now().checked_sub(SURVEY_PAUSE + SURVEY_PATIENCE)?)
-        }
-        _ => return None,
-    };
-    Some(Phase::Restarted(spared))
-}
-
-/// Whether two configurations ask the same Sentinels about the same primary, so that their epochs
-/// can be compared.
-fn share_sentinels(one: &Config, other: &Config) -> bool {
-    let (Upstream::Redis(one), Upstream::Redis(other)) = (&one.upstream, &other.upstream) else {
-        return false;
-    };
-    let (Some(one), Some(other)) = (&one.sentinel, &other.sentinel) else {
-        return false;
-    };
-    one.master == other.master && one.endpoints.iter().any(|it| other.endpoints.contains(it))
-}
-
 /// Returns a copy of the configuration whose only server is the primary currently in use.
 pub(super) fn pinned(config: &Config, following: Option<&Following>) -> Config {
     let upstream = following.and_then(|it| Some(it.topology.at(&it.used.as_ref()?.endpoint)));
@@ -223,9 +194,11 @@ impl Server {
                     return conclude(&primary, &endpoint, self.change_address(found));
                 }
                 let (old, was_present) = (following.used.take(), primary.absence().is_none());
-                let restarted = old.as_ref().filter(|_| was_present);
-                let restarted = restarted
-                    .and_then(|old| phase_after_restart(&self.config.upstream, old, &found));
+                let restarted = old
+                    .as_ref()
+                    .filter(|old| was_present && old.endpoint == found.endpoint)
+                    .and_then(|old| self.config.upstream.spared_by_restart(old, &found))
+                    .map(Phase::Restarted);
                 following.has_spared_sessions = restarted.is_some();
                 if restarted.is_some() {
                     primary.begin_restart_check();
@@ -243,7 +216,7 @@ impl Server {
                 });
             }
             Choice::Refused(reason, causes) if needs_no_account => {
-                let advice = missing_tls(&self.config.upstream, &causes);
+                let advice = self.config.upstream.missing_tls(&causes);
                 assume(&primary, &reason, advice);
             }
             Choice::Unreachable(reason) if needs_no_account && following.used.is_none() => {

@@ -3,8 +3,7 @@
 //! A reload can fail, and it stores settings that it cannot apply, such as `listen`. So neither the
 //! file nor the stored configuration describes the process.
 
-use std::mem::discriminant;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use lockd_runtime::status_socket::{InUse, sanitise};
 use lockd_runtime::{reload, version};
@@ -43,11 +42,11 @@ impl Settings {
 
     /// Compares the file with the configuration that a reload has left in place.
     pub(super) fn record_reload(&self, current: &Config, locks: &Locks) {
-        let on_disk = current.file.as_ref().and_then(|it| Config::load(it).ok());
+        let on_disk = current.file.as_ref().and_then(|it| Config::load(it, current.kinds).ok());
         let wanted = on_disk.as_ref().unwrap_or(current);
         let mut lasting = self.at_start.lasting_changes(wanted);
         lasting.extend(current.blocking_change(wanted));
-        if discriminant(&current.upstream) != discriminant(&wanted.upstream) {
+        if current.upstream.kind() != wanted.upstream.kind() {
             lasting.push("the kind of server");
         }
         if matches!(&wanted.locks, LockService::Lockd(it) if locks.tickets.has_other_cells(it)) {
@@ -70,26 +69,23 @@ pub(crate) fn build() -> String {
 
 /// Names the SQL servers and the database of a configuration, as a reader of the status sees them.
 pub(crate) fn server(upstream: &Upstream) -> String {
-    let (endpoints, database) = match upstream {
-        Upstream::Postgres(it) => (it.endpoints(), Some(&it.database)),
-        Upstream::Mysql(it) => (it.endpoints(), it.database.as_ref()),
-        _ => return String::new(),
+    let Some(server) = upstream.sql_server() else {
+        return String::new();
     };
-    let mut text = Vec::from_iter(endpoints.iter().map(Endpoint::to_string)).join(",");
-    text.extend(database.map(|name| format!("/{name}")));
+    let mut text = Vec::from_iter(server.endpoints.iter().map(Endpoint::to_string)).join(",");
+    text.extend(server.database.map(|name| format!("/{name}")));
     sanitise(&mut text);
     text
 }
 
 /// Lists the files that a gateway reads for its clients, its SQL server and its cell.
 pub(crate) fn files(config: &Config) -> Vec<PathBuf> {
-    let (password, ca, identity) = match &config.upstream {
-        Upstream::Postgres(it) => (&it.password_file, &it.ca, &it.identity),
-        Upstream::Mysql(it) => (&it.password_file, &it.ca, &it.identity),
-        _ => (&None, &None, &None),
-    };
-    let mut files = Vec::from_iter([&config.file, password, ca].into_iter().flatten().cloned());
-    for pair in identity.iter().chain(&config.tls) {
+    let server = config.upstream.sql_server();
+    let of_server = server.iter().flat_map(|it| [it.password_file, it.ca]);
+    let mut files = Vec::from_iter(config.file.clone());
+    files.extend(of_server.flatten().map(Path::to_path_buf));
+    let identity = server.and_then(|it| it.identity);
+    for pair in identity.into_iter().chain(&config.tls) {
         files.extend([pair.certificate.clone(), pair.key.clone()]);
     }
     if let LockService::Lockd(client) = &config.locks {

@@ -9,7 +9,6 @@ use super::checking::recheck;
 use super::following::pinned;
 use super::pending::Pending;
 use super::{ServeError, Server};
-use crate::backend::postgres::encryption;
 use crate::config::Policy;
 use crate::limits::RECHECK_PAUSE;
 use crate::net::upstream::CallError;
@@ -82,7 +81,7 @@ impl Server {
             let found = recheck(&upstream).await;
             let pooler_error = match &found {
                 Err(ServeError::Upstream(_)) => None,
-                _ => encryption::reach_pooler(&upstream).await.err(),
+                _ => upstream.check_route().await.err(),
             };
             Outcome {
                 found,

@@ -135,7 +135,7 @@ impl Server {
 
     /// Returns the file's configuration, if it has changed and a reload can apply it.
     fn changed_config(&self) -> Option<Config> {
-        let loaded = Config::load(self.config.file.as_ref()?);
+        let loaded = Config::load(self.config.file.as_ref()?, self.config.kinds);
         let config = loaded.inspect_err(|error| log_failure(error)).ok()?;
         if self.config.is_equivalent(&config) {
             return None;
@@ -203,16 +203,12 @@ impl Server {
 
     /// Returns the current gateway's life cycle state once another configuration has replaced it.
     fn phase_after(&self, config: &Config, following: Option<&Following>) -> Phase {
-        match &config.upstream {
-            // End the old Redis sessions, because their permissions derive from the guard rules
-            // that they began with.
-            Upstream::Redis(_) => self.stopping(),
-            // Close the old gateway's HTTP connections, so that each client's next request reaches
-            // the new gateway.
-            Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
-            // End the sessions on the previous server, because its fence is not checked any more.
-            server if !self.has_fence_of(server, following) => self.stopping(),
-            _ => Phase::Replaced,
+        // Only SQL sessions continue. A Redis session's permissions derive from the guard rules
+        // that it began with, and an HTTP client's next request must reach the new gateway. The
+        // fence of a previous server is not checked any more.
+        match config.upstream.kind().is_sql && self.has_fence_of(&config.upstream, following) {
+            true => Phase::Replaced,
+            false => self.stopping(),
         }
     }
 
@@ -247,7 +243,7 @@ async fn check_and_refresh(
 ) -> Result<Vec<Finding>, ServeError> {
     let primary = pinned(config, following.as_deref()).upstream;
     let found = insist(check_within(&primary, RECHECK_TIMEOUT).await?)?;
-    if let Some(following) = following.filter(|_| primary.is_sql()) {
+    if let Some(following) = following.filter(|_| primary.kind().is_sql) {
         following.refresh().await;
         if matches!(following.choice(), Choice::Unreachable(_)) {
             return Err(CallError::Timeout.into());

@@ -18,17 +18,13 @@ use webpki::KeyUsage;
 
 pub use self::defaults::Unverified;
 pub(crate) use self::defaults::require_verified;
-use crate::backend::postgres::wire::upstream as postgres;
-use crate::backend::{mysql, redis};
-use crate::config::{
-    Config, Endpoint, LockService, MysqlConfig, TlsFiles, Upstream, UpstreamTls, ZookeeperConfig,
-    current_password,
-};
-use crate::limits::{ADDRESSES_PER_HOST_MAX, HOSTS_MAX, SERVER_CERTIFICATE_PAUSE};
+use crate::config::{Config, Endpoint, LockService, TlsFiles, UpstreamTls, ZookeeperConfig};
+use crate::limits::{ADDRESSES_PER_HOST_MAX, SERVER_CERTIFICATE_PAUSE};
 use crate::net::tasks::SpawnBoxed as _;
 use crate::net::tls::chain::{self, Certificate};
 use crate::net::tls::credentials;
-use crate::net::topology;
+use crate::net::tls::TlsError;
+use crate::net::topology::{self, Call};
 use crate::net::upstream::{CallError, Target};
 use crate::net::wire::Location;
 use crate::telemetry::Telemetry;
@@ -36,34 +32,51 @@ use crate::telemetry::findings::Finding;
 
 /// A server's name, and the way to its certificates.
 #[derive(Clone)]
-struct Host {
-    endpoint: Endpoint,
-    tls: UpstreamTls,
-    ca: Option<PathBuf>,
-    protocol: Protocol,
+pub struct Host {
+    pub endpoint: Endpoint,
+    pub tls: UpstreamTls,
+    pub ca: Option<PathBuf>,
+    pub protocol: Protocol,
     /// The server's role, if the file names no TLS mode for it.
-    by_default: Option<Role>,
+    pub by_default: Option<Role>,
 }
 
-/// A kind of server whose TLS mode has a default.
+/// A group of similar servers whose TLS mode has a default.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    Postgres,
-    Pooler,
-    Mysql,
-    Redis,
-    Sentinel,
+pub struct Role {
+    /// Distinguishes the groups of one section.
+    pub name: &'static str,
+    /// The section that can name another mode.
+    pub section: &'static str,
+    /// Whether such a server leaves a handshake unanswered if it has no TLS.
+    pub is_silent_without_tls: bool,
+}
+
+impl Role {
+    /// Returns the role of all servers of a section, which say so if they have no TLS.
+    #[must_use]
+    pub const fn of_section(section: &'static str) -> Role {
+        Role {
+            name: section,
+            section,
+            is_silent_without_tls: false,
+        }
+    }
 }
 
 /// The exchange that leads to a TLS handshake.
 #[derive(Clone)]
-enum Protocol {
-    Postgres {
-        is_direct: bool,
-    },
-    Mysql(Box<MysqlConfig>),
+pub enum Protocol {
     /// TLS from the first byte, with this client certificate.
     Tls(Option<TlsFiles>),
+    /// The server's own protocol starts TLS.
+    Own(Arc<dyn Handshake>),
+}
+
+/// A protocol that starts TLS by itself.
+pub trait Handshake: Send + Sync {
+    /// Connects to a host, and returns the certificates that it presents.
+    fn presented<'a>(&'a self, host: &'a Host) -> Call<'a, Vec<CertificateDer<'static>>>;
 }
 
 /// The chain in use at one address.
@@ -110,64 +123,18 @@ async fn read_all(config: &Config) -> Vec<Reading> {
 
 /// Lists the servers whose certificates the gateway verifies.
 async fn hosts(config: &Config) -> Vec<Host> {
-    let mut all = Vec::new();
-    let mut add = |endpoints: Vec<Endpoint>,
-                   (tls, ca): (UpstreamTls, &Option<PathBuf>),
-                   protocol: Protocol,
-                   by_default: Option<Role>| {
-        all.extend(endpoints.into_iter().map(|endpoint| Host {
-            endpoint,
-            tls,
-            ca: ca.clone(),
-            protocol: protocol.clone(),
-            by_default,
-        }));
-    };
-    match &config.upstream {
-        Upstream::Postgres(it) => {
-            let is_direct = it.direct_tls;
-            let protocol = Protocol::Postgres { is_direct };
-            let role = it.tls_is_default.then_some(Role::Postgres);
-            add(it.endpoints(), (it.tls, &it.ca), protocol, role);
-            if let Some(it) = &it.pooler {
-                let pooler = vec![Endpoint::new(&it.host, it.port)];
-                let protocol = Protocol::Postgres { is_direct: false };
-                let role = it.tls_is_default.then_some(Role::Pooler);
-                add(pooler, (it.tls, &it.ca), protocol, role);
-            }
-        }
-        Upstream::Mysql(it) => {
-            let protocol = Protocol::Mysql(Box::new(it.clone()));
-            let role = it.tls_is_default.then_some(Role::Mysql);
-            add(it.endpoints(), (it.tls, &it.ca), protocol, role);
-        }
-        Upstream::Redis(it)
-            if it.tls >= UpstreamTls::VerifyCa || (it.tls_is_default && it.uses_sentinel()) =>
-        {
-            let nodes = Box::pin(redis::primary::listed_nodes(it)).await;
-            let nodes = nodes.unwrap_or_default();
-            let nodes = nodes.iter().take(HOSTS_MAX).map(|it| (it, Role::Redis));
-            let sentinels = it.sentinel.iter().flat_map(|it| &it.endpoints);
-            for (endpoint, role) in nodes.chain(sentinels.map(|it| (it, Role::Sentinel))) {
-                let node = it.of_node(endpoint);
-                let protocol = Protocol::Tls(it.identity.clone());
-                let role = it.tls_is_default.then_some(role);
-                add(vec![endpoint.clone()], (node.tls, &node.ca), protocol, role);
-            }
-        }
-        Upstream::Http(it) => {
-            let server = vec![Endpoint::new(&it.host, it.port)];
-            add(server, (it.tls, &it.ca), Protocol::Tls(None), None);
-        }
-        Upstream::Redis(_) | Upstream::Store(_) => {}
-    }
+    let mut all = config.upstream.tls_hosts().await;
     if let LockService::Etcd(it) | LockService::Zookeeper(ZookeeperConfig { servers: it, .. }) =
         &config.locks
     {
         let urls = it.endpoints.iter().filter(|url| url.encrypted);
-        let members = urls.map(|url| Endpoint::new(&url.host, url.port)).collect();
-        let protocol = Protocol::Tls(it.certificate.clone());
-        add(members, (UpstreamTls::VerifyFull, &it.ca), protocol, None);
+        all.extend(urls.map(|url| Host {
+            endpoint: Endpoint::new(&url.host, url.port),
+            tls: UpstreamTls::VerifyFull,
+            ca: it.ca.clone(),
+            protocol: Protocol::Tls(it.certificate.clone()),
+            by_default: None,
+        }));
     }
     all.retain(|it| it.tls >= UpstreamTls::VerifyCa && !it.endpoint.host.starts_with('/'));
     all
@@ -216,31 +183,21 @@ impl Host {
     }
 
     async fn presented(&self) -> Result<Vec<CertificateDer<'static>>, CallError> {
-        let Endpoint {
-            host,
-            port,
-            address,
-        } = &self.endpoint;
-        let target = |kind| {
-            let place = Location::Tcp(host.clone(), *port);
-            Target::new(kind, place, host, self.tls, self.ca.as_deref()).map(|it| it.at(*address))
-        };
-        let stream = match &self.protocol {
-            Protocol::Postgres { is_direct } => {
-                let alpn = is_direct.then_some(postgres::ALPN);
-                postgres::dial(&target("PostgreSQL")?.with_alpn(alpn)?).await?
+        match &self.protocol {
+            Protocol::Own(handshake) => handshake.presented(self).await,
+            Protocol::Tls(own) => {
+                let target = self.target("TLS")?.with_identity(own.as_ref())?;
+                Ok(target.dial().await?.into_server_chain().await)
             }
-            Protocol::Mysql(config) => {
-                let target = target("MariaDB")?.with_identity(config.identity.as_ref())?;
-                let file = config.password_file.as_deref();
-                let password = current_password(file, config.password.as_deref());
-                let password = password.unwrap_or_default();
-                return mysql::wire::certificates::presented(&target, &config.user, &password)
-                    .await;
-            }
-            Protocol::Tls(own) => target("TLS")?.with_identity(own.as_ref())?.dial().await?,
-        };
-        Ok(stream.into_server_chain().await)
+        }
+    }
+
+    /// Returns the host's address and TLS settings. `server` names its kind in messages.
+    pub(crate) fn target(&self, server: &'static str) -> Result<Target, TlsError> {
+        let Endpoint { host, port, .. } = &self.endpoint;
+        let place = Location::Tcp(host.clone(), *port);
+        let target = Target::new(server, place, host, self.tls, self.ca.as_deref())?;
+        Ok(target.at(self.endpoint.address))
     }
 }
 

@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 
 use crate::config::{Config, Upstream, UpstreamTls};
-use crate::rules::Guard;
 use crate::telemetry::findings::Finding;
 
 /// Returns the notes on a configuration, for `install`, `check` and the start of a gateway.
 pub(crate) fn findings(config: &Config) -> Vec<Finding> {
-    let locks = rule_locks(&config.upstream);
+    let locks = BTreeSet::from_iter(config.upstream.rule_locks());
     let starred = locks.iter().filter(|lock| lock.contains('*'));
     let stars = starred.map(|lock| literal_star(lock));
-    let tls = [unused_authorities(&config.upstream), plain_sessions(config)];
+    let tls = [unused_authorities(&config.upstream), config.upstream.advice(config)];
     stars.chain(tls.into_iter().flatten()).collect()
 }
 
@@ -24,22 +23,6 @@ pub(crate) fn log_implied_timeout(config: &Config) {
                       confirm this",
             "`{key}` is set, which turns off the wait for a stalled database"
         );
-    }
-}
-
-/// Returns the distinct locks of the guard rules, as they are written.
-fn rule_locks(upstream: &Upstream) -> BTreeSet<String> {
-    match upstream {
-        Upstream::Postgres(it) => it.guards.iter().map(|rule| rule.lock.to_string()).collect(),
-        Upstream::Mysql(it) => it.guards.iter().map(|rule| rule.lock.to_string()).collect(),
-        Upstream::Redis(it) => it.guards.iter().map(|it| Guard::from(it).locks).collect(),
-        Upstream::Http(it) => it.rules.in_words().map(|(_, lock)| lock).collect(),
-        Upstream::Store(it) => it
-            .rules
-            .in_words()
-            .into_iter()
-            .map(|(_, lock)| lock)
-            .collect(),
     }
 }
 
@@ -57,34 +40,11 @@ fn literal_star(lock: &str) -> Finding {
 
 /// The servers' own clients verify a server as soon as they are given its authorities.
 fn unused_authorities(upstream: &Upstream) -> Option<Finding> {
-    let (tls, ca) = match upstream {
-        Upstream::Postgres(it) => (it.tls, &it.ca),
-        Upstream::Mysql(it) => (it.tls, &it.ca),
-        Upstream::Redis(it) => (it.tls, &it.ca),
-        Upstream::Http(_) | Upstream::Store(_) => return None,
-    };
-    (ca.is_some() && tls < UpstreamTls::VerifyCa).then(|| {
+    let server = upstream.remote()?;
+    (server.ca.is_some() && server.tls < UpstreamTls::VerifyCa).then(|| {
         Finding::note(
             "the server's authorities are configured, but its certificate is not verified",
             Some("set tls = \"verify-ca\" or \"verify-full\"".to_owned()),
-        )
-    })
-}
-
-fn plain_sessions(config: &Config) -> Option<Finding> {
-    let Upstream::Postgres(postgres) = &config.upstream else {
-        return None;
-    };
-    let prefers_tls = postgres.tls == UpstreamTls::Prefer && postgres.pooler.is_none();
-    (prefers_tls && config.tls.is_some()).then(|| {
-        Finding::note(
-            "despite sslmode=prefer, the sessions of clients that use TLS reach the server \
-             unencrypted, because encryption on both sides breaks SCRAM's channel binding",
-            Some(
-                "use sslmode=require, with the server's certificate and key in [tls] or with \
-                 channel_binding=disable in the clients"
-                    .to_owned(),
-            ),
         )
     })
 }
@@ -94,6 +54,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::kinds::KINDS;
 
     const POSTGRES: &str = "[postgres]\nurl = 'postgres://u@h/d?sslmode=prefer'\n";
 
@@ -102,7 +63,7 @@ mod tests {
             "listen = '127.0.0.1:1'\n{server}\n[[guard]]\n{resource}\nlock = '{lock}'\n\
              [cell]\nclient_config = 'client.toml'"
         );
-        let config = Config::parse(Path::new("/gateway.toml"), &text).unwrap();
+        let config = Config::parse(Path::new("/gateway.toml"), &text, KINDS).unwrap();
         findings(&config)
             .into_iter()
             .filter_map(|it| it.remedy)

@@ -10,7 +10,7 @@ use lockd_runtime::reload::Reloads;
 use lockd_runtime::validity::Validity;
 use serde::Deserialize;
 
-use crate::config::{Config, LockService, TlsFiles, Upstream, ZookeeperConfig};
+use crate::config::{Config, LockService, TlsFiles, ZookeeperConfig};
 use crate::limits::EXPIRY_REPORT_PAUSE;
 use crate::lock_service::tickets::verifiers;
 use crate::telemetry::Telemetry;
@@ -98,12 +98,8 @@ impl Certificate {
 fn certificates(config: &Config) -> Vec<Certificate> {
     let chain = |files: &Option<TlsFiles>| files.as_ref().map(|it| it.certificate.clone());
     let mut all = vec![("listener", chain(&config.tls))];
-    match &config.upstream {
-        Upstream::Postgres(it) => all.push(("server", chain(&it.identity))),
-        Upstream::Mysql(it) => all.push(("server", chain(&it.identity))),
-        Upstream::Redis(it) => all.push(("server", chain(&it.identity))),
-        Upstream::Http(_) | Upstream::Store(_) => {}
-    }
+    let identity = config.upstream.remote().and_then(|it| it.identity);
+    all.push(("server", identity.map(|it| it.certificate.clone())));
     match &config.locks {
         LockService::Lockd(client_config) => {
             let own = ClientFiles::read(client_config);

@@ -35,7 +35,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use gateway::backend::postgres::{install, sql};
-use gateway::config::{FenceMode, PostgresConfig, TlsFiles, Upstream};
+use gateway::config::{FenceMode, PostgresConfig, TlsFiles};
 use gateway::lock_service::StaticCell;
 use gateway::rules::{TableLock, TableRule};
 use lockd_protocol::ticket::{Signer, Verifier};
@@ -315,18 +315,13 @@ impl Bed {
     }
 
     pub fn postgres(&self) -> PostgresConfig {
-        match self.config().upstream {
-            Upstream::Postgres(postgres) => postgres,
-            _ => panic!("not PostgreSQL"),
-        }
+        self.config().upstream.get::<PostgresConfig>().unwrap().clone()
     }
 
     /// A gateway in transaction mode, straight to the server or through a pooler.
     pub async fn transaction_gateway(&self, pooler: Option<&pgbouncer::PrivatePooler>) -> Running {
         self.gateway_with(|config| {
-            let Upstream::Postgres(postgres) = &mut config.upstream else {
-                panic!("not PostgreSQL")
-            };
+            let postgres = config.upstream.get_mut::<PostgresConfig>().unwrap();
             postgres.mode = FenceMode::Transaction;
             postgres.pooler = pooler.map(pgbouncer::PrivatePooler::config);
         })

@@ -1,8 +1,8 @@
 //! Compares the application's data with and without the fence, after a restart, a crash and a
 //! failover of each SQL server. Both runs must keep exactly the acknowledged commits.
 
+use gateway::kinds::AnySection;
 use gateway::backend;
-use gateway::config::Upstream;
 use lockd_testbed::Server;
 use lockd_testbed::mariadb::replication;
 use mysql_async::Row;
@@ -46,9 +46,9 @@ async fn the_same_data_is_kept_with_and_without_the_fence(kind: Database) {
     };
     let unfenced = start().await;
     let url = unfenced.admin_url();
-    let left = match unfenced.config().upstream {
-        Upstream::Postgres(it) => backend::postgres::uninstall::uninstall(&it, Some(&url)).await,
-        Upstream::Mysql(it) => backend::mysql::uninstall::uninstall(&it, Some(&url)).await,
+    let left = match AnySection::of(&unfenced.config().upstream) {
+        AnySection::Postgres(it) => backend::postgres::uninstall::uninstall(it, Some(&url)).await,
+        AnySection::Mysql(it) => backend::mysql::uninstall::uninstall(it, Some(&url)).await,
         _ => panic!("not an SQL server"),
     };
     assert_eq!(left.unwrap(), []);

@@ -3,7 +3,8 @@
 
 use std::time::Instant;
 
-use gateway::config::{Config, LockService, Upstream};
+use gateway::kinds::KINDS;
+use gateway::config::{Config, HttpConfig, LockService, MysqlConfig, PostgresConfig, RedisConfig, StoreConfig};
 use gateway::process;
 use lockd_client::LockGuard;
 use lockd_testbed::fenced::connect_postgres;
@@ -23,12 +24,17 @@ const GRANTS: u32 = 20;
 /// is granted again.
 fn eager(mut config: Config, cell: &LiveCell) -> Config {
     config.locks = LockService::Lockd(cell.nodes.gateway_config());
-    match &mut config.upstream {
-        Upstream::Postgres(postgres) => postgres.eager = true,
-        Upstream::Mysql(mysql) => mysql.eager = true,
-        Upstream::Redis(redis) => redis.eager = true,
-        Upstream::Http(http) => http.eager = true,
-        Upstream::Store(store) => store.eager = true,
+    let upstream = &mut config.upstream;
+    if let Some(postgres) = upstream.get_mut::<PostgresConfig>() {
+        postgres.eager = true;
+    } else if let Some(mysql) = upstream.get_mut::<MysqlConfig>() {
+        mysql.eager = true;
+    } else if let Some(redis) = upstream.get_mut::<RedisConfig>() {
+        redis.eager = true;
+    } else if let Some(http) = upstream.get_mut::<HttpConfig>() {
+        http.eager = true;
+    } else {
+        upstream.get_mut::<StoreConfig>().unwrap().eager = true;
     }
     config
 }
@@ -230,8 +236,8 @@ async fn a_grant_shuts_out_older_tokens_in_http_and_the_store() {
     let cell = LiveCell::start().await;
     let origin = Origin::start(|_| Act::Answer(200)).await;
     let bed = HttpBed::before(origin.address);
-    let http = Config::load(&bed.config_file()).unwrap();
-    let store = Config::load(&store_settings().write(&bed.dir)).unwrap();
+    let http = Config::load(&bed.config_file(), KINDS).unwrap();
+    let store = Config::load(&store_settings().write(&bed.dir), KINDS).unwrap();
     for (what, config, path) in [
         ("HTTP", http, "/orders/1"),
         ("the embedded store", store, "/kv/orders/1"),

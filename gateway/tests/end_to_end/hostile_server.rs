@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use gateway::config::PostgresConfig;
 use gateway::backend::mysql::admin::Admin;
 use gateway::config::Policy;
-use gateway::config::{Config, Upstream};
+use gateway::config::{Config};
 use gateway::telemetry::Telemetry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -116,9 +117,7 @@ async fn endless_scram_rounds_are_refused() {
         }
     });
     let config = bed.parse(&bed.settings().with_url(&url));
-    let Upstream::Postgres(postgres) = &config.upstream else {
-        panic!("not PostgreSQL")
-    };
+    let postgres = config.upstream.get::<PostgresConfig>().unwrap();
     let cell = Arc::new(bed.cell.clone());
     let gateway = gateway::backend::postgres::Gateway::new(
         &config,

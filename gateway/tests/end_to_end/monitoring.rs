@@ -5,8 +5,10 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use gateway::kinds::KINDS;
+use gateway::config::PostgresConfig;
 use gateway::backend::postgres::install;
-use gateway::config::{Config, Upstream};
+use gateway::config::{Config};
 use gateway::process;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,7 +25,7 @@ const POSTGRES_SOCKET: &str = ".s.PGSQL.6543";
 
 /// Writes a configuration into a directory, and starts its gateway.
 async fn serve(dir: &Path, settings: &GatewayConfig) -> JoinHandle<()> {
-    let config = Config::load(&settings.write(dir)).unwrap();
+    let config = Config::load(&settings.write(dir), KINDS).unwrap();
     let (_, serving) = process::bind(&config).await.unwrap();
     tokio::spawn(serving)
 }
@@ -300,10 +302,8 @@ async fn an_observing_fence_spares_only_guard_rules() {
     let require = on_sockets(bed.settings(), POSTGRES_SOCKET).with_guard("free", "free/{id}");
     let observe = require.clone().with("policy = 'observe'");
     let install = async |settings: &GatewayConfig| {
-        let config = Config::load(&settings.write(&dir)).unwrap();
-        let Upstream::Postgres(postgres) = &config.upstream else {
-            panic!("not PostgreSQL")
-        };
+        let config = Config::load(&settings.write(&dir), KINDS).unwrap();
+        let postgres = config.upstream.get::<PostgresConfig>().unwrap();
         // A gateway must not start on a fence that was installed with the other policy.
         assert!(process::bind(&config).await.is_err());
         let url = bed.admin_url();

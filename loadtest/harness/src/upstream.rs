@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use gateway::kinds::{AnySection, KINDS};
 use gateway::backend;
-use gateway::config::{self, Config};
+use gateway::config::Config;
 use lockd_testbed::fenced::GatewayConfig;
 use lockd_testbed::process::{Process, ProcessError};
 
@@ -458,13 +459,13 @@ impl Starter {
         if self.command != GATEWAY_COMMAND {
             return self.install_by_program(admin_url).await;
         }
-        let config = Config::load(&self.config()).map_err(io::Error::other)?;
+        let config = Config::load(&self.config(), KINDS).map_err(io::Error::other)?;
         let admin = Some(admin_url);
-        let installed = match &config.upstream {
-            config::Upstream::Postgres(it) => backend::postgres::install::install(it, admin).await,
-            config::Upstream::Mysql(it) => backend::mysql::install::install(it, admin).await,
-            config::Upstream::Redis(it) => backend::redis::install::install(it, admin).await,
-            config::Upstream::Store(_) | config::Upstream::Http(_) => return Ok(()),
+        let installed = match AnySection::of(&config.upstream) {
+            AnySection::Postgres(it) => backend::postgres::install::install(it, admin).await,
+            AnySection::Mysql(it) => backend::mysql::install::install(it, admin).await,
+            AnySection::Redis(it) => backend::redis::install::install(it, admin).await,
+            AnySection::Store(_) | AnySection::Http(_) => return Ok(()),
         };
         let failed = |error| UpstreamError::Install(format!("{error}"));
         installed.map(drop).map_err(failed)

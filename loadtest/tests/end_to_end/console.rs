@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use gateway::kinds::KINDS;
 use gateway::config::Config;
 use gateway::process;
 use lockd::dev::DevCell;
@@ -195,7 +196,7 @@ async fn gateway_that_refused(cell: &DevCell, dir: &Path) -> (JoinHandle<()>, Lo
     let settings = "listen = '127.0.0.1:0'\nmetrics = 'unix:metrics'\nstore.data = 'store'";
     let settings = GatewayConfig::parse(settings).with_cell(&cell.gateway_config());
     let file = settings.write(dir);
-    let config = Config::load(&file).unwrap();
+    let config = Config::load(&file, KINDS).unwrap();
     let (address, serving) = process::bind(&config).await.unwrap();
     let (address, serving) = (address.to_string(), tokio::spawn(serving));
     let earlier = acquire(cell.client_config(), ORDER).await;

@@ -83,7 +83,13 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
 /// A message with the line, the field, the problem, and often a remedy. It omits the value of a
 /// field that may be a secret.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    toml::from_str(text).map_err(|error| redact(&explain(text, &error)))
+    toml::from_str(text).map_err(|error| describe(text, &error))
+}
+
+/// Returns the message of [`parse`] for an error in any part of `text`.
+#[must_use]
+pub fn describe(text: &str, error: &toml::de::Error) -> String {
+    redact(&explain(text, error))
 }
 
 fn explain(text: &str, error: &toml::de::Error) -> String {

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use crate::kinds::AnySection;
 use crate::backend::postgres::wire::upstream;
 use crate::cli::{CONFIG, Failure, UNREACHABLE, runtime};
 use crate::config::{Config, Upstream, UpstreamTls};
@@ -31,9 +32,9 @@ pub(super) fn require_local_clients(server: &Upstream, listen: SocketAddr) -> Re
     if listen.ip().is_loopback() || !is_encrypted(server)? {
         return Ok(());
     }
-    let plain = match server {
-        Upstream::Postgres(_) => "?sslmode=disable",
-        Upstream::Mysql(_) => "?require_ssl=false",
+    let plain = match AnySection::of(server) {
+        AnySection::Postgres(_) => "?sslmode=disable",
+        AnySection::Mysql(_) => "?require_ssl=false",
         _ => "http://",
     };
     Err(Failure {
@@ -47,9 +48,9 @@ pub(super) fn require_local_clients(server: &Upstream, listen: SocketAddr) -> Re
 }
 
 fn is_encrypted(server: &Upstream) -> Result<bool, Failure> {
-    match (server, server.tls_mode()) {
+    match (AnySection::of(server), server.tls_mode()) {
         // This is the default mode, and many servers for development have no TLS.
-        (Upstream::Postgres(server), UpstreamTls::Prefer) => {
+        (AnySection::Postgres(server), UpstreamTls::Prefer) => {
             let target = upstream::for_clients(server).map_err(ServeError::Tls)?;
             let dialled = runtime()?.block_on(async {
                 let stream = upstream::dial(&target).await;

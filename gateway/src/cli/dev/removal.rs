@@ -2,6 +2,7 @@
 
 use super::origin::{Origin, refusal};
 use super::{mysql, postgres};
+use crate::kinds::AnySection;
 use crate::cli::{Failure, uninstall};
 use crate::config::Upstream;
 
@@ -11,9 +12,9 @@ pub(super) fn require_removable(
     upstream: &Upstream,
     admin_url: Option<&str>,
 ) -> Result<(), Failure> {
-    let origin = match upstream {
-        Upstream::Postgres(config) => postgres::existing(config)?.origin,
-        Upstream::Mysql(config) => mysql::existing(config)?.origin,
+    let origin = match AnySection::of(upstream) {
+        AnySection::Postgres(config) => postgres::existing(config)?.origin,
+        AnySection::Mysql(config) => mysql::existing(config)?.origin,
         _ => Origin::Other,
     };
     if origin == Origin::Other {

@@ -3,16 +3,18 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{FURTHER_DATABASE, SECOND_WAY, unusable};
+use crate::kinds::AnySection;
 use crate::backend::installed::{Installed, Unfit};
 use crate::backend::mysql::administrator::{DENIED, UNTRUSTED_CREATOR};
 use crate::backend::mysql::connection::INSECURE_TRANSPORT;
 use crate::backend::mysql::{self, survey::JobTls};
 use crate::backend::postgres::{self, sql::Options};
 use crate::cli::{CHECK_FAILED, Failure, runtime};
-use crate::config::{Config, MysqlConfig, PostgresConfig, Upstream};
+use crate::config::{Config, MysqlConfig, PostgresConfig};
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::topology::{self, Topology};
-use crate::net::upstream::{CallError, InstallError, NO_TLS_ADVICE};
+use crate::backend::postgres::wire::upstream::NO_TLS_ADVICE;
+use crate::net::upstream::{CallError, InstallError};
 use crate::telemetry::findings::Finding;
 
 /// The characters of a database's or user's name that a URL encodes.
@@ -44,9 +46,9 @@ enum Server<'a> {
 
 impl<'a> Database<'a> {
     pub(super) fn new(config: &'a Config, admin: &'a str) -> Result<Database<'a>, Failure> {
-        let server = match &config.upstream {
-            Upstream::Postgres(server) => Server::Postgres(server),
-            Upstream::Mysql(server) => Server::Mysql(server),
+        let server = match AnySection::of(&config.upstream) {
+            AnySection::Postgres(server) => Server::Postgres(server),
+            AnySection::Mysql(server) => Server::Mysql(server),
             _ => {
                 let what = "this machine's gateway.toml is for another kind of server";
                 return Err(unusable(format!("{what}. {SECOND_WAY}")));
@@ -269,7 +271,7 @@ impl<'a> Database<'a> {
     /// Tries the gateway's login at the primary.
     pub(super) fn log_in(&self) -> Result<(), Failure> {
         self.call(async {
-            if let Some(servers) = topology::of(&self.config.upstream) {
+            if let Some(servers) = self.config.upstream.topology() {
                 let primary = topology::find(&servers).await?;
                 let connected = tokio::time::timeout(ADMIN_CALL_TIMEOUT, servers.connect(&primary));
                 connected.await.unwrap_or(Err(CallError::Timeout))?;
@@ -282,10 +284,10 @@ impl<'a> Database<'a> {
     pub(super) fn log_in_as_job(&self, user: &str, password: &str) -> Result<(), Failure> {
         let mut config = self.config.clone();
         let login = (user.to_owned(), Some(password.to_owned()), None);
-        match &mut config.upstream {
-            Upstream::Postgres(it) => (it.user, it.password, it.password_file) = login,
-            Upstream::Mysql(it) => (it.user, it.password, it.password_file) = login,
-            _ => {}
+        if let Some(it) = config.upstream.get_mut::<PostgresConfig>() {
+            (it.user, it.password, it.password_file) = login;
+        } else if let Some(it) = config.upstream.get_mut::<MysqlConfig>() {
+            (it.user, it.password, it.password_file) = login;
         }
         let result = Database::new(&config, self.admin)?.log_in();
         result.map_err(|Failure { code, message }| Failure {

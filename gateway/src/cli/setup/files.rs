@@ -13,6 +13,7 @@ use toml_edit::DocumentMut;
 use super::database::Database;
 use super::instance::{self, Instance};
 use super::{FURTHER_DATABASE, SECOND_WAY, SetupArgs, document, unusable};
+use crate::kinds::KINDS;
 use crate::cli::report::print_findings;
 use crate::cli::{Failure, admin_url};
 use crate::config::{Config, Destination, Policy, machine_role};
@@ -81,7 +82,7 @@ impl Files {
         let mut files = Files {
             config: Config {
                 file: Some(path.clone()),
-                ..Config::parse(&path, &draft.to_string())?
+                ..Config::parse(&path, &draft.to_string(), KINDS)?
             },
             path,
             instance,
@@ -207,7 +208,7 @@ impl Files {
     /// Refuses a copied file with which the installation would change another gateway's password.
     fn require_own_role(&self, neighbour: &Path, admin: &str) -> Result<(), Failure> {
         let own = Database::new(&self.config, admin)?;
-        if let Ok(config) = Config::load(neighbour)
+        if let Ok(config) = Config::load(neighbour, KINDS)
             && let Ok(other) = Database::new(&config, admin)
             && other.role() == own.role()
             && other.password() != own.password()
@@ -246,7 +247,7 @@ impl Files {
 fn parse(path: &Path, text: &str) -> Result<DocumentMut, Failure> {
     text.parse().or_else(|_| {
         // The editor's error would quote the line, which may contain a password.
-        Config::parse(path, text)?;
+        Config::parse(path, text, KINDS)?;
         Err(unusable(format!("{} is not valid TOML", path.display())))
     })
 }

@@ -152,12 +152,13 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::kinds::KINDS;
 
     /// Judges a healthy gateway's report after `change`. Returns the kind of verdict and its text.
     fn judged(change: fn(&mut InUse, &mut Expected<'_>)) -> String {
         let text = "listen = '1'\n[postgres]\nurl = 'postgres://gw@db/shop'\n\
                     [cell]\nclient_config = 'client.toml'";
-        let config = Config::parse(Path::new("gateway.toml"), text).unwrap();
+        let config = Config::parse(Path::new("gateway.toml"), text, KINDS).unwrap();
         let (socket, _other) = tokio::net::UnixStream::pair().unwrap();
         let peer = socket.peer_cred().unwrap();
         let mut expected = Expected {

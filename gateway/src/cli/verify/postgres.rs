@@ -132,7 +132,7 @@ async fn dial(settings: &PostgresUrl, at: &Endpoint) -> Result<Stream, Error> {
         .and_then(|it| it.with_alpn(is_direct.then_some(ALPN)))
         .map_err(Error::settings)?;
     upstream::dial(&target).await.map_err(|error| match &error {
-        DialError::NoTls(_) | DialError::NoTlsForAdministrator(_) => Error::settings(
+        DialError::NoTls { .. } => Error::settings(
             "the URL requires TLS, which is not offered there. Write sslmode=disable for a gateway \
              on loopback, or give the gateway a [tls] section",
         ),

@@ -3,6 +3,7 @@
 use super::super::tests::parse;
 use super::UpstreamTls::{Disable, Prefer, Require, VerifyFull};
 use super::*;
+use crate::config::RedisConfig;
 
 const POSTGRES: &str = "[postgres]\nhost = 'HOST'\nuser = 'u'\ndatabase = 'd'\n";
 const POOLER: &str = "[postgres]\nurl = 'postgres://u@localhost/d'\nmode = 'transaction'\n\
@@ -77,10 +78,7 @@ fn a_remote_node_of_local_sentinels_is_verified_by_default() {
         ("", "127.0.0.1", Disable),
         ("tls = 'disable'", "10.0.0.1", Disable),
     ] {
-        let Upstream::Redis(redis) = config("1", &format!("{local}{more}")).unwrap().upstream
-        else {
-            panic!("not Redis")
-        };
+        let redis = config("1", &format!("{local}{more}")).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
         let node = redis.of_node(&Endpoint::new(host, 1));
         assert_eq!(node.tls, expected, "{more} {host}");
         assert_eq!(node.ca.is_some(), expected == VerifyFull);

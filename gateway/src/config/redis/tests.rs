@@ -1,6 +1,5 @@
 //! Tests of the `[redis]` section.
 
-use super::super::Upstream;
 use super::super::tests::parse;
 
 const REDIS: &str = r#"
@@ -24,9 +23,7 @@ const REDIS: &str = r#"
 
 #[test]
 fn a_server_has_users_free_keys_and_rules() {
-    let Upstream::Redis(redis) = parse(REDIS).unwrap().upstream else {
-        panic!("not Redis")
-    };
+    let redis = parse(REDIS).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
     assert_eq!(
         (redis.port, redis.users.len(), redis.free.len()),
         (6379, 1, 1)
@@ -41,9 +38,7 @@ fn a_server_has_users_free_keys_and_rules() {
 #[test]
 fn rules_are_the_same_in_any_order() {
     let rules = |text: &str| {
-        let Upstream::Redis(redis) = parse(text).unwrap().upstream else {
-            panic!("not Redis")
-        };
+        let redis = parse(text).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
         redis.rules
     };
     let (head, guards) = REDIS.split_once("[[guard]]").unwrap();
@@ -62,9 +57,7 @@ fn rules_are_the_same_in_any_order() {
 
 #[test]
 fn everything_else_can_be_free() {
-    let Upstream::Redis(redis) = parse(&REDIS.replace("cache:*", "*")).unwrap().upstream else {
-        panic!("not Redis")
-    };
+    let redis = parse(&REDIS.replace("cache:*", "*")).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
     for glob in [
         "[^ilo]*",
         "order[^s]*",
@@ -135,9 +128,7 @@ fn the_data_fence_needs_no_login_and_takes_no_applications() {
     assert!(error.contains("redis.app"), "{error}");
     let unused = ["[[redis.app]]", "name = \"app\"", "user = \"gw\""];
     let data = unused.iter().fold(data, |text, it| text.replace(it, ""));
-    let Upstream::Redis(redis) = parse(&data.replace("password", "#")).unwrap().upstream else {
-        panic!("not Redis")
-    };
+    let redis = parse(&data.replace("password", "#")).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
     assert!(redis.is_in_data() && redis.user == "default" && redis.password.is_empty());
     assert!(parse(&data.replace("\"data\"", "\"date\"")).is_err());
 }

@@ -3,18 +3,17 @@
 
 use super::Survey;
 use super::failover::Failover;
-use crate::config::{Config, Upstream};
+use crate::config::Config;
 use crate::telemetry::findings::Finding;
 
 /// Returns a note if only the server's own state turns `failover` on.
 pub(crate) async fn failover_note(config: &Config) -> Option<Finding> {
     let failover = survey(config).await?.failover(false)?;
     let remedy = match failover {
-        Failover::Replica => "if no replica can replace the server",
+        Failover::Replica => "if no replica can replace the server".to_owned(),
         Failover::UnknownReplicas => {
-            "run `gateway install`; in PostgreSQL, also let the gateway's role read \
-             pg_stat_replication, pg_replication_slots and pg_subscription, and restart the \
-             gateway\nor, if the server has no replica"
+            let steps = config.upstream.remedy_for_unknown_replicas();
+            format!("{steps}\nor, if the server has no replica")
         }
         _ => return None,
     };
@@ -46,15 +45,11 @@ pub(crate) async fn upgrade_note(config: &Config) -> Option<Finding> {
 
 /// Probes the server once, unless the configuration alone decides about `failover`.
 async fn survey(config: &Config) -> Option<Survey> {
-    let other_hosts = match &config.upstream {
-        Upstream::Postgres(server) => &server.other_hosts,
-        Upstream::Mysql(server) => &server.other_hosts,
-        _ => return None,
-    };
-    if config.failover.is_some() || !other_hosts.is_empty() {
+    let server = config.upstream.sql_server()?;
+    if config.failover.is_some() || server.endpoints.len() > 1 {
         return None;
     }
-    let mut survey = Survey::new(super::of(&config.upstream)?).with_failover(None);
+    let mut survey = Survey::new(config.upstream.topology()?).with_failover(None);
     survey.first().await;
     Some(survey)
 }

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::{Reading, Role, hosts};
 use crate::config::{Config, UpstreamTls};
 use crate::net::tasks::{Boxed, SpawnBoxed as _};
-use crate::net::upstream::{CallError, DialError, NO_TLS_ADVICE};
+use crate::net::upstream::{CallError, DialError};
 use crate::process::ServeError;
 
 /// A server that the gateway must verify by default, and cannot.
@@ -34,7 +34,7 @@ pub struct Unverified {
 /// is no error here.
 pub(crate) fn require_verified(config: &Config) -> Boxed<'_, Result<(), ServeError>> {
     Box::pin(async move {
-        if !config.upstream.has_default_tls() {
+        if config.upstream.default_tls().is_empty() {
             return Ok(());
         }
         let mut reading = JoinSet::new();
@@ -54,22 +54,17 @@ fn first_failure(all: &[(Role, Reading)]) -> Option<Unverified> {
     let has_verified = |role| all.iter().any(|(of, it)| *of == role && it.chain.is_ok());
     all.iter().find_map(|(role, reading)| {
         let error = reading.chain.as_ref().err()?;
-        // Redis without TLS takes the handshake for the start of a command, and so looks stalled.
-        // If a server in the same role has TLS, a stall is the more likely cause.
-        let may_be_plain = matches!(role, Role::Redis | Role::Sentinel) && !has_verified(*role);
+        // If a server in the same role has TLS, a stall is the more likely cause of silence.
+        let may_be_plain = role.is_silent_without_tls && !has_verified(*role);
         let is_failure = error.is_tls_failure()
             || matches!(error, CallError::Tls(_))
             || (may_be_plain && is_unanswered(error));
-        is_failure.then(|| Unverified {
-            reason: format!("cannot verify the server at {}: {error}", reading.server)
-                .replace(NO_TLS_ADVICE, ""),
-            section: match role {
-                Role::Postgres => "postgres",
-                Role::Pooler => "postgres.pooler",
-                Role::Mysql => "mysql",
-                Role::Redis | Role::Sentinel => "redis",
-            },
-        })
+        let mut reason = format!("cannot verify the server at {}: {error}", reading.server);
+        if let CallError::Dial(DialError::NoTls { advice, .. }) = error {
+            reason = reason.replace(advice, "");
+        }
+        let section = role.section;
+        is_failure.then_some(Unverified { reason, section })
     })
 }
 
@@ -84,6 +79,17 @@ fn is_unanswered(error: &CallError) -> bool {
 mod tests {
     use super::*;
 
+    const SERVER: Role = Role::of_section("server");
+    const POOLER: Role = Role::of_section("pooler");
+    const NODE: Role = Role {
+        is_silent_without_tls: true,
+        ..SERVER
+    };
+    const SENTINEL: Role = Role {
+        name: "Sentinel",
+        ..NODE
+    };
+
     fn stops(servers: &[(Role, bool)]) -> bool {
         let reading = |&(role, answers): &(Role, bool)| {
             let chain = answers.then(Vec::new).ok_or(CallError::Timeout);
@@ -95,9 +101,9 @@ mod tests {
 
     #[test]
     fn silence_counts_as_missing_tls_only_if_no_redis_server_in_that_role_has_tls() {
-        assert!(stops(&[(Role::Sentinel, false)]));
-        assert!(stops(&[(Role::Sentinel, true), (Role::Redis, false)]));
-        assert!(!stops(&[(Role::Redis, true), (Role::Redis, false)]));
-        assert!(!stops(&[(Role::Postgres, false), (Role::Pooler, false)]));
+        assert!(stops(&[(SENTINEL, false)]));
+        assert!(stops(&[(SENTINEL, true), (NODE, false)]));
+        assert!(!stops(&[(NODE, true), (NODE, false)]));
+        assert!(!stops(&[(SERVER, false), (POOLER, false)]));
     }
 }

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use gateway::kinds::{AnySection, KINDS};
 use gateway::backend;
-use gateway::config::{Config, TlsFiles, Upstream};
+use gateway::config::{Config, TlsFiles};
 use gateway::lock_service::{Cell, StaticCell};
 use lockd_testbed::Server;
 use tempfile::TempDir;
@@ -169,7 +170,7 @@ impl Fixture {
 
     pub fn parse(&self, settings: &GatewayConfig) -> Config {
         let file = self.dir.path().join("gateway.toml");
-        Config::parse(&file, &settings.to_string()).unwrap()
+        Config::parse(&file, &settings.to_string(), KINDS).unwrap()
     }
 
     /// Starts a gateway inside the test's process.
@@ -269,16 +270,16 @@ impl Fixture {
 pub async fn serve(config: &Config, cell: Arc<dyn Cell>) -> Running {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let task = tokio::spawn(match &config.upstream {
-        Upstream::Postgres(section) => {
+    let task = tokio::spawn(match AnySection::of(&config.upstream) {
+        AnySection::Postgres(section) => {
             let gateway = backend::postgres::Gateway::new(config, section, verifier(), cell);
             Arc::new(gateway.unwrap()).serve(listener)
         }
-        Upstream::Mysql(section) => {
+        AnySection::Mysql(section) => {
             let gateway = backend::mysql::Gateway::new(config, section, verifier(), cell);
             Arc::new(gateway.unwrap()).serve(listener)
         }
-        Upstream::Redis(section) => {
+        AnySection::Redis(section) => {
             let gateway = backend::redis::Gateway::new(config, section, verifier(), cell);
             Arc::new(gateway.unwrap()).serve(listener)
         }

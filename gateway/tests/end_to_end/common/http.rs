@@ -7,8 +7,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use gateway::kinds::KINDS;
+use gateway::config::HttpConfig;
 use gateway::backend::http::Gateway;
-use gateway::config::{Config, Upstream};
+use gateway::config::{Config};
 use gateway::lock_service::{Cell, StaticCell};
 use lockd_protocol::types::Token;
 use tempfile::TempDir;
@@ -73,10 +75,8 @@ impl HttpBed {
     }
 
     pub async fn gateway_of(&self, cell: Arc<dyn Cell>) -> Running {
-        let config = Config::load(&self.config_file()).unwrap();
-        let Upstream::Http(http) = &config.upstream else {
-            panic!("not HTTP")
-        };
+        let config = Config::load(&self.config_file(), KINDS).unwrap();
+        let http = config.upstream.get::<HttpConfig>().unwrap();
         let gateway = Gateway::new(&config, http, verifier(), cell).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

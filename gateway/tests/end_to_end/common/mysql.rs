@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::install;
-use gateway::config::{MysqlConfig, Upstream};
+use gateway::config::{MysqlConfig};
 use gateway::telemetry::findings::Finding;
 use lockd_testbed::fenced::connect_mysql;
 use lockd_testbed::{Server, mariadb};
@@ -210,10 +210,7 @@ impl MysqlBed {
     }
 
     pub fn mysql(&self) -> MysqlConfig {
-        match self.config().upstream {
-            Upstream::Mysql(mysql) => mysql,
-            _ => panic!("not MariaDB"),
-        }
+        self.config().upstream.get::<MysqlConfig>().unwrap().clone()
     }
 
     /// Returns the findings of `gateway check`.
@@ -223,10 +220,7 @@ impl MysqlBed {
 
     /// Starts a gateway whose section `[mysql]` is changed.
     pub async fn gateway_where(&self, change: impl FnOnce(&mut MysqlConfig)) -> Running {
-        self.gateway_with(|config| match &mut config.upstream {
-            Upstream::Mysql(mysql) => change(mysql),
-            _ => panic!("not MariaDB"),
-        })
+        self.gateway_with(|config| change(config.upstream.get_mut().unwrap()))
         .await
     }
 

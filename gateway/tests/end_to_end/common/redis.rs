@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gateway::backend::redis::{Gateway, install};
-use gateway::config::{Config, RedisConfig, Upstream};
+use gateway::config::{Config, RedisConfig};
 use gateway::telemetry::findings::{Finding, Severity};
 use lockd_testbed::Server;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -205,10 +205,7 @@ impl RedisBed {
     }
 
     pub fn redis_of(&self, settings: &GatewayConfig) -> RedisConfig {
-        match self.parse(settings).upstream {
-            Upstream::Redis(redis) => redis,
-            _ => panic!("not Redis"),
-        }
+        self.parse(settings).upstream.get::<RedisConfig>().unwrap().clone()
     }
 
     /// Installs the fence with these settings, as the administrator, and returns the notes.
@@ -243,9 +240,7 @@ impl RedisBed {
     ) -> Gateway {
         let mut config = self.parse(settings);
         change(&mut config);
-        let Upstream::Redis(redis) = &config.upstream else {
-            panic!("not Redis")
-        };
+        let redis = config.upstream.get::<RedisConfig>().unwrap();
         let cell = Arc::new(self.cell.clone());
         Gateway::new(&config, redis, verifier(), cell).unwrap()
     }

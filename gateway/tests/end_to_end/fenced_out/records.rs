@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use gateway::kinds::AnySection;
 use gateway::backend::{mysql, postgres};
-use gateway::config::Upstream;
 use gateway::telemetry::{FencedOut, Report};
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -22,12 +22,12 @@ pub(super) async fn for_logins(
     let cell = Arc::new(granting(&[lock], 100));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (serving, report): (_, Box<dyn Fn() -> Report>) = match &config.upstream {
-        Upstream::Postgres(server) => {
+    let (serving, report): (_, Box<dyn Fn() -> Report>) = match AnySection::of(&config.upstream) {
+        AnySection::Postgres(server) => {
             let it = Arc::new(postgres::Gateway::new(&config, server, verifier(), cell).unwrap());
             (it.clone().serve(listener), Box::new(move || it.report()))
         }
-        Upstream::Mysql(server) => {
+        AnySection::Mysql(server) => {
             let it = Arc::new(mysql::Gateway::new(&config, server, verifier(), cell).unwrap());
             (it.clone().serve(listener), Box::new(move || it.report()))
         }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use gateway::kinds::KINDS;
 use gateway::config::Config;
 use lockd::dev::DevCell;
 use lockd_client::{Client, LockGuard, Wait};
@@ -31,7 +32,7 @@ pub(crate) async fn acquire(client: &Client, lock: &str) -> LockGuard {
 /// Starts a gateway inside the test's process as `gateway serve` does: with the file's own lock
 /// service, monitoring, and search for the primary.
 pub(crate) async fn bind(file: &Path) -> Running {
-    let config = Config::load(file).unwrap();
+    let config = Config::load(file, KINDS).unwrap();
     let (address, serving) = gateway::process::bind(&config).await.unwrap();
     let (address, task) = (address.to_string().parse().unwrap(), tokio::spawn(serving));
     Running { address, task }

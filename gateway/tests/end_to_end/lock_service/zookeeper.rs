@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use gateway::kinds::KINDS;
 use gateway::config::{Config, LockService, TlsFiles};
 use gateway::lock_service::{Cell as _, ZookeeperCell};
 use lockd_protocol::types::{LockName, Token};
@@ -126,7 +127,7 @@ async fn only_the_holder_of_a_lock_in_zookeeper_logs_in() {
 async fn a_hold_lasts_as_long_as_its_zookeeper_session() {
     let mut zookeeper = Zookeeper::start();
     let config = zookeeper.in_place_of_cell(store_settings()).to_string();
-    let config = Config::parse(Path::new("zookeeper.toml"), &config).unwrap();
+    let config = Config::parse(Path::new("zookeeper.toml"), &config, KINDS).unwrap();
     let LockService::Zookeeper(config) = &config.locks else {
         panic!("not ZooKeeper")
     };

@@ -55,7 +55,7 @@ async fn a_second_gateway_may_have_an_account_of_its_own() {
     mysql.user = "second_gateway".to_owned();
     let root = bed.server.url("root", "mysql");
     install::install(&mysql, Some(&root)).await.unwrap();
-    let second = bed.gateway_with(|config| config.upstream = Upstream::Mysql(mysql));
+    let second = bed.gateway_with(|config| config.upstream = Upstream::new(mysql));
     let second = second.await;
     let mut old = bed.holder(first.address, &[("orders/1", 5)]).await;
     run(&mut old, WRITE).await.unwrap();

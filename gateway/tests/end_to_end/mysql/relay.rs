@@ -4,7 +4,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use gateway::config::{Upstream, UpstreamTls};
+use gateway::config::MysqlConfig;
+use gateway::config::{UpstreamTls};
 use mysql_async::prelude::Queryable;
 use mysql_async::{ChangeUserOpts, Conn, Opts, OptsBuilder, SslOpts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -296,7 +297,7 @@ async fn either_leg_may_be_encrypted() {
             let gateway = bed
                 .gateway_with(|config| {
                     config.tls = to_clients.then(|| files.clone());
-                    if let Upstream::Mysql(mysql) = &mut config.upstream {
+                    if let Some(mysql) = config.upstream.get_mut::<MysqlConfig>() {
                         mysql.tls = to_server;
                         mysql.forbids_tls = to_server == UpstreamTls::Disable;
                         mysql.ca = Some(files.certificate.clone());

@@ -4,9 +4,10 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Instant;
 
+use gateway::config::MysqlConfig;
 use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::{install, uninstall};
-use gateway::config::{Upstream, UpstreamTls};
+use gateway::config::{UpstreamTls};
 use lockd::dev::DevCell;
 use lockd_testbed::Server;
 use lockd_testbed::mariadb::replication;
@@ -336,9 +337,7 @@ async fn tls_is_demanded_of_clients_and_verified_at_the_server() {
         .with_server(&format!("tls = 'verify-ca'\nca = '{cert}'\n{pair}"));
     let parse = |settings: &GatewayConfig| {
         let mut config = bed.parse(settings);
-        let Upstream::Mysql(mysql) = &mut config.upstream else {
-            panic!("not MariaDB")
-        };
+        let mysql = config.upstream.get_mut::<MysqlConfig>().unwrap();
         // Use a host name that the server's certificate does not contain.
         (mysql.host, mysql.address) = ("db.invalid".into(), Some([127, 0, 0, 1].into()));
         let mysql = mysql.clone();

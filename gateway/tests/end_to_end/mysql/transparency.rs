@@ -28,8 +28,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
+use gateway::config::MysqlConfig;
 use gateway::backend::mysql::Gateway;
-use gateway::config::Upstream;
 use gateway::net::listen::{Address, Listener};
 use mysql_async::{Conn, OptsBuilder};
 
@@ -151,9 +151,7 @@ impl Side {
 
 fn serve(bed: &MysqlBed, listener: Listener) -> Running {
     let config = bed.config();
-    let Upstream::Mysql(mut mysql) = config.upstream.clone() else {
-        panic!("not MariaDB")
-    };
+    let mut mysql = config.upstream.get::<MysqlConfig>().unwrap().clone();
     mysql.allow_superusers = true;
     let gateway = Gateway::new(&config, &mysql, verifier(), Arc::new(bed.cell.clone())).unwrap();
     let address = match listener.address().unwrap() {

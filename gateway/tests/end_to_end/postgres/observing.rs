@@ -25,7 +25,7 @@ pub(super) async fn observed() -> (Bed, PostgresConfig) {
 
 pub(super) async fn observing_gateway(bed: &Bed, postgres: PostgresConfig) -> Running {
     bed.gateway_with(|config| {
-        (config.policy, config.upstream) = (Policy::Observe, Upstream::Postgres(postgres));
+        (config.policy, config.upstream) = (Policy::Observe, Upstream::new(postgres));
     })
     .await
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use gateway::config::{Config, PostgresConfig, Upstream};
+use gateway::config::{Config, PostgresConfig};
 
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::Raw;
@@ -64,10 +64,7 @@ impl Bed {
 
 /// Returns the section `[postgres]`.
 pub(super) fn section(config: &mut Config) -> &mut PostgresConfig {
-    match &mut config.upstream {
-        Upstream::Postgres(postgres) => postgres,
-        _ => panic!("not PostgreSQL"),
-    }
+    config.upstream.get_mut().unwrap()
 }
 
 /// Starts a gateway process that serves its metrics on a socket in the test's directory.

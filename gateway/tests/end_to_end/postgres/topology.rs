@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use gateway::config::PostgresConfig;
 use gateway::backend::postgres::install::install;
-use gateway::config::{Config, FenceMode, Upstream};
+use gateway::config::{Config, FenceMode};
 use lockd::dev::DevCell;
 use lockd_testbed::Server;
 use lockd_testbed::postgres::replication;
@@ -235,7 +236,7 @@ async fn no_session_is_admitted_on_another_server() {
     ));
     for mode in [FenceMode::Row, FenceMode::Transaction] {
         let through_balancer = |config: &mut Config| {
-            if let Upstream::Postgres(postgres) = &mut config.upstream {
+            if let Some(postgres) = config.upstream.get_mut::<PostgresConfig>() {
                 (postgres.port, postgres.mode) = (balancer.address.port(), mode);
             }
         };

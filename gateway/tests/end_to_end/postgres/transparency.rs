@@ -50,8 +50,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use gateway::kinds::KINDS;
+use gateway::config::PostgresConfig;
 use gateway::backend::postgres::install;
-use gateway::config::{Config, Upstream};
+use gateway::config::{Config};
 use lockd_testbed::{Server, postgres};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -245,7 +247,7 @@ async fn cancel_keys_of_any_length_are_forwarded() {
     let port = server.local_addr().unwrap().port();
     let gateway = bed
         .gateway_with(|config| {
-            if let Upstream::Postgres(postgres) = &mut config.upstream {
+            if let Some(postgres) = config.upstream.get_mut::<PostgresConfig>() {
                 postgres.port = port;
             }
         })
@@ -405,7 +407,7 @@ impl Side {
             .with_server("allow_superusers = true")
             .with_guard("guarded.orders", "orders/%");
         let file = settings.write(&dir);
-        let mut config = Config::parse(&file, &settings.to_string()).unwrap();
+        let mut config = Config::parse(&file, &settings.to_string(), KINDS).unwrap();
         let url = server.url("postgres", database);
         install::install(section(&mut config), Some(&url))
             .await

@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 
+use gateway::config::RedisConfig;
 use gateway::config::UpstreamTls;
 use tokio::io::AsyncWriteExt;
 
@@ -466,7 +467,7 @@ async fn both_legs_may_be_encrypted() {
         let gateway = bed
             .gateway_of(&bed.settings(), |config| {
                 config.tls = Some(files.clone());
-                if let gateway::config::Upstream::Redis(redis) = &mut config.upstream {
+                if let Some(redis) = config.upstream.get_mut::<RedisConfig>() {
                     redis.port = port;
                     redis.tls = mode;
                     redis.ca = trusted.cloned();

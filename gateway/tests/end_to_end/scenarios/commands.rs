@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use gateway::kinds::AnySection;
 use gateway::backend::{mysql, postgres};
-use gateway::config::Upstream;
 use gateway::telemetry::findings::{Finding, Severity};
 
 use crate::common::{Fixture, run_gateway};
@@ -13,9 +13,9 @@ impl Fixture {
     /// Installs the fence again, on an SQL server that is the test's own.
     pub(crate) async fn install_fence(&self) {
         let admin = self.admin_url();
-        let installed = match &self.config().upstream {
-            Upstream::Postgres(it) => Box::pin(postgres::install::install(it, Some(&admin))).await,
-            Upstream::Mysql(it) => Box::pin(mysql::install::install(it, Some(&admin))).await,
+        let installed = match AnySection::of(&self.config().upstream) {
+            AnySection::Postgres(it) => Box::pin(postgres::install::install(it, Some(&admin))).await,
+            AnySection::Mysql(it) => Box::pin(mysql::install::install(it, Some(&admin))).await,
             _ => panic!("not an SQL server"),
         };
         installed.unwrap();
@@ -25,9 +25,9 @@ impl Fixture {
     pub(crate) async fn uninstall_fence(&self) -> Vec<Finding> {
         let url = self.admin_url();
         let admin = Some(url.as_str());
-        let remains = match &self.config().upstream {
-            Upstream::Postgres(it) => Box::pin(postgres::uninstall::uninstall(it, admin)).await,
-            Upstream::Mysql(it) => Box::pin(mysql::uninstall::uninstall(it, admin)).await,
+        let remains = match AnySection::of(&self.config().upstream) {
+            AnySection::Postgres(it) => Box::pin(postgres::uninstall::uninstall(it, admin)).await,
+            AnySection::Mysql(it) => Box::pin(mysql::uninstall::uninstall(it, admin)).await,
             _ => panic!("not an SQL server"),
         };
         remains.unwrap()

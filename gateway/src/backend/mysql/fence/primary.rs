@@ -94,10 +94,8 @@ pub(crate) async fn locate(config: &MysqlConfig) -> Result<MysqlConfig, CallErro
     if config.other_hosts.is_empty() {
         return Ok(config.clone());
     }
-    match Box::pin(topology::locate(&Upstream::Mysql(config.clone()))).await? {
-        Upstream::Mysql(located) => Ok(located),
-        _ => Ok(config.clone()),
-    }
+    let located = Box::pin(topology::locate(&Upstream::new(config.clone()))).await?;
+    Ok(located.get().unwrap_or(config).clone())
 }
 
 pub(crate) fn pinned(config: &MysqlConfig, endpoint: &Endpoint) -> MysqlConfig {
@@ -120,7 +118,7 @@ impl Topology for MysqlConfig {
     }
 
     fn at(&self, endpoint: &Endpoint) -> Upstream {
-        Upstream::Mysql(pinned(self, endpoint))
+        Upstream::new(pinned(self, endpoint))
     }
 
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {

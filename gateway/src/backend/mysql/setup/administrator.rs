@@ -246,6 +246,7 @@ fn refused(error: &Error) -> InstallError {
         Error::Server(reason) if DENIED.contains(&reason.code) => InstallError::Denied {
             code: reason.code,
             message: reason.message.clone(),
+            scheme: "mysql",
         },
         other => server_error(other).into(),
     }

@@ -278,17 +278,17 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::{Config, Upstream};
+    use crate::backend::mysql::KIND;
+    use crate::config::{Config, Kinds};
+
+    static KINDS: Kinds = &[&KIND];
 
     fn parse(url: &str) -> MysqlConfig {
         let text = format!(
             "listen = '127.0.0.1:0'\nmysql.url = '{url}'\ncell.client_config = 'client.toml'"
         );
-        let config = Config::parse(Path::new("gateway.toml"), &text).unwrap();
-        let Upstream::Mysql(config) = config.upstream else {
-            panic!("not MariaDB")
-        };
-        config
+        let config = Config::parse(Path::new("gateway.toml"), &text, KINDS).unwrap();
+        config.upstream.get::<MysqlConfig>().unwrap().clone()
     }
 
     #[test]

@@ -62,7 +62,7 @@ impl Topology for PostgresConfig {
     }
 
     fn at(&self, endpoint: &Endpoint) -> Upstream {
-        Upstream::Postgres(pinned(self, endpoint))
+        Upstream::new(pinned(self, endpoint))
     }
 
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {

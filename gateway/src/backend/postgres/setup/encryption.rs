@@ -4,7 +4,7 @@
 use tokio::io::AsyncWriteExt as _;
 
 use crate::backend::postgres::wire::upstream;
-use crate::config::{Config, Upstream, UpstreamTls};
+use crate::config::{PostgresConfig, TlsFiles, Upstream, UpstreamTls};
 use crate::net::tls::credentials;
 use crate::net::topology;
 use crate::net::upstream::CallError;
@@ -12,18 +12,13 @@ use crate::telemetry::findings::Finding;
 
 /// Returns a note if clients with TLS see another certificate than the server's. Returns none for
 /// an unreachable server, which the check of the fence reports.
-pub(crate) async fn channel_binding(config: &Config) -> Option<Finding> {
-    let (Upstream::Postgres(postgres), Some(own)) = (&config.upstream, &config.tls) else {
-        return None;
-    };
+pub(crate) async fn channel_binding(postgres: &PostgresConfig, own: &TlsFiles) -> Option<Finding> {
     if postgres.pooler.as_ref().map_or(postgres.tls, |it| it.tls) < UpstreamTls::Require {
         return None;
     }
-    let Ok(Upstream::Postgres(primary)) = topology::locate(&config.upstream).await else {
-        return None;
-    };
+    let primary = topology::locate(&Upstream::new(postgres.clone())).await.ok()?;
     let (own, _) = credentials::identity(own).ok()?;
-    let target = upstream::for_clients(&primary).ok()?;
+    let target = upstream::for_clients(primary.get()?).ok()?;
     let mut server = upstream::dial(&target).await.ok()?;
     let differs = server.server_certificate()? != own.cert.first()?.as_ref();
     drop(target.in_time(server.shutdown()).await);
@@ -41,9 +36,8 @@ pub(crate) async fn channel_binding(config: &Config) -> Option<Finding> {
 }
 
 /// Fails if the configuration has a pooler with TLS, and no connection to it can be opened.
-pub(crate) async fn reach_pooler(server: &Upstream) -> Result<(), CallError> {
-    if let Upstream::Postgres(postgres) = server
-        && let Some(pooler) = &postgres.pooler
+pub(crate) async fn reach_pooler(postgres: &PostgresConfig) -> Result<(), CallError> {
+    if let Some(pooler) = &postgres.pooler
         && pooler.tls >= UpstreamTls::Require
     {
         upstream::dial(&upstream::for_clients(postgres)?).await?;

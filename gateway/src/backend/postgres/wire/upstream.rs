@@ -17,6 +17,9 @@ use crate::net::wire::Location;
 /// The application protocol of PostgreSQL, for clients that begin with TLS at once.
 pub(crate) const ALPN: &[u8] = b"postgresql";
 
+/// The end of [`DialError::NoTls`], which suits only a configuration that the operator has written.
+pub(crate) const NO_TLS_ADVICE: &str = "; set postgres.tls = \"disable\"";
+
 /// The code of an SSLRequest.
 pub(crate) const SSL_REQUEST: u32 = 80_877_103;
 
@@ -73,7 +76,7 @@ where
 {
     let mode = target.tls_mode();
     match connect(mode >= UpstreamTls::Prefer).await {
-        Err(DialError::Connect { .. } | DialError::NoTls(_)) if mode == UpstreamTls::Prefer => {
+        Err(DialError::Connect { .. } | DialError::NoTls { .. }) if mode == UpstreamTls::Prefer => {
             connect(false).await
         }
         dialled => dialled,
@@ -161,7 +164,10 @@ async fn negotiate(target: &Target, asks_for_tls: bool) -> Result<Stream, DialEr
         b'E' => Err(failed(io::Error::other(
             "it takes no connection now; see its log",
         ))),
-        _ => Err(DialError::NoTls(target.address())),
+        _ => Err(DialError::NoTls {
+server: "PostgreSQL",
+address: target.address(),
+advice: NO_TLS_ADVICE }),
     }
 }
 

@@ -46,7 +46,7 @@ impl Topology for RedisConfig {
     }
 
     fn at(&self, endpoint: &Endpoint) -> Upstream {
-        Upstream::Redis(self.of_node(endpoint))
+        Upstream::new(self.of_node(endpoint))
     }
 
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {

@@ -34,7 +34,7 @@ async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, 
     if config.is_in_data() {
         return Ok(data::uninstall(config, admin).await?);
     }
-    let admin = admin.ok_or(InstallError::NoAdministrator)?;
+    let admin = admin.ok_or(InstallError::NoAdministrator { scheme: "redis" })?;
     let mut left = Vec::new();
     for mut node in Nodes::reach(config, Some(admin)).await?.all(config)? {
         for note in remove(&mut node.link, config, node.is_primary).await? {

@@ -175,7 +175,7 @@ impl Link {
             _ if !link.received.is_empty() => Err(Malformed.into()),
             Value::Error(text) if text.starts_with("NOAUTH") => Ok(Some(link.stream)),
             // The user `default` may lack this command, and have others.
-            Value::Error(text) if !text.starts_with("NOPERM") => Err(CallError::of_redis(&text)),
+            Value::Error(text) if !text.starts_with("NOPERM") => Err(CallError::of_reply(&text)),
             _ => Ok(None),
         }
     }
@@ -277,7 +277,7 @@ impl Link {
 fn why_closed(replies: &[Value]) -> Option<CallError> {
     match replies {
         [Value::Error(text)] if text.starts_with("ERR max number of clients") => {
-            Some(CallError::of_redis(text))
+            Some(CallError::of_reply(text))
         }
         _ => None,
     }
@@ -305,7 +305,7 @@ pub(crate) fn refused(reply: &Value) -> Result<(), CallError> {
             what: "the gateway's user may not use the fence",
             reason: text.clone(),
         }),
-        Value::Error(text) => Err(CallError::of_redis(text)),
+        Value::Error(text) => Err(CallError::of_reply(text)),
         _ => Ok(()),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use gateway::kinds::KINDS;
 use gateway::config::{Config, LockService};
 use gateway::lock_service::{Cell as _, EtcdCell};
 use lockd_protocol::types::{LockName, Token};
@@ -14,7 +15,7 @@ use crate::common::store_settings;
 pub(super) fn cell(settings: &str) -> EtcdCell {
     let locks = format!("[locks]\nservice = 'etcd'\n{settings}");
     let text = store_settings().without("cell").with(&locks).to_string();
-    let config = Config::parse(Path::new("etcd.toml"), &text).unwrap();
+    let config = Config::parse(Path::new("etcd.toml"), &text, KINDS).unwrap();
     let LockService::Etcd(servers) = &config.locks else {
         panic!("not etcd")
     };
