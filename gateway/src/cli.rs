@@ -35,9 +35,9 @@ use lockd_client::Cells;
 use lockd_runtime::logging::{self, LogFormat, Traced};
 use lockd_runtime::manual::grouped;
 
-use crate::kinds::KINDS;
 use crate::backend::postgres::sql::Options;
 use crate::config::{Config, ConfigError, LockService, Parameters};
+use crate::kinds::KINDS;
 use crate::net::tasks::Runtime;
 use crate::net::upstream::{CallError, InstallError};
 use crate::process::{self, ServeError};
@@ -444,7 +444,12 @@ mod tests {
                 let example = all_blocks(guide, "toml")[0];
                 Config::parse(Path::new("gateway.toml"), example, KINDS).unwrap();
                 let locks = &example[example.find("[locks]").unwrap()..];
-                Config::parse(Path::new("gateway.toml"), &format!("{others}{locks}"), KINDS).unwrap();
+                Config::parse(
+                    Path::new("gateway.toml"),
+                    &format!("{others}{locks}"),
+                    KINDS,
+                )
+                .unwrap();
             }
         }
     }

@@ -204,10 +204,11 @@ impl Config {
     /// # Errors
     /// [`ConfigError`] names file and field.
     pub fn parse(file: &Path, text: &str, kinds: Kinds) -> Result<Config, ConfigError> {
-        let (raw, sections) = kind::split::<Raw>(text, kinds).map_err(|problem| ConfigError::Syntax {
-            file: file.to_path_buf(),
-            problem,
-        })?;
+        let (raw, sections) =
+            kind::split::<Raw>(text, kinds).map_err(|problem| ConfigError::Syntax {
+                file: file.to_path_buf(),
+                problem,
+            })?;
         let checked = raw.check(file.parent().unwrap_or(Path::new("")), sections, kinds);
         let checked = checked.and_then(|config| {
             config.check_requirement(&config.listen, config.upstream.tls_mode())?;

@@ -7,6 +7,7 @@ mod apt;
 mod boot;
 mod check;
 mod dist;
+mod fences;
 mod go;
 mod holders;
 mod ignored;
@@ -81,6 +82,9 @@ enum Command {
         #[arg(default_values = ["newest", "valkey", "postgres17", "mysql"])]
         sets: Vec<servers::Set>,
     },
+    /// Prints or adds the install scripts of the releases, which the tests upgrade.
+    #[command(subcommand)]
+    Fences(fences::Fences),
     /// Compiles the programs and the client packages for macOS, without running them.
     Macos,
     /// Checks the rules that neither compiler nor formatter enforces: dependencies, sizes, headers,
@@ -110,6 +114,7 @@ fn main() -> ExitCode {
         Command::Long(arguments) => within(|variables| arguments.run(variables)),
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
         Command::Holders(arguments) => within(|variables| arguments.check(variables)),
+        Command::Fences(command) => command.run(),
         Command::Macos => macos::check(),
         Command::Tidy => tidy::run(&workspace_root()),
         Command::Dist(arguments) if arguments.test => {

@@ -55,6 +55,8 @@ const PACKAGES: &[(&str, &[&str])] = &[
     // The test hosts of `lockd-deploy` run their own sshd.
     ("openssh-server", &["sshd", "ssh"]),
     ("procps", &["pgrep"]),
+    // The install scripts of the releases are in an archive.
+    ("xz-utils", &["xz"]),
     // `systemd-analyze` verifies the units in `deploy/`.
     ("systemd", &["systemd-analyze"]),
     // Tests use faketime to shift a node's wall clock.
@@ -84,6 +86,7 @@ pub(crate) const SERVERS: &[&str] = &[
     "pgbouncer",
     "postgresql",
     "strace",
+    "xz-utils",
 ];
 
 /// The servers and tools that only the rest of the check needs.

@@ -14,6 +14,22 @@ pub(crate) fn build_programs(variables: &Variables) -> Result<(), Failure> {
     step::run_cargo(&workspace_root(), PROGRAMS, variables)
 }
 
+/// Builds the programs, and returns the path of `gateway`.
+pub(crate) fn build_gateway() -> Result<PathBuf, Failure> {
+    build_programs(&[])?;
+    Ok(programs()?.join("gateway"))
+}
+
+/// Returns the directory in which cargo puts the programs of the workspace, xtask among them.
+fn programs() -> Result<PathBuf, Failure> {
+    let own = std::env::current_exe().map_err(|error| {
+        Failure(format!(
+            "cannot find the path of the xtask executable: {error}"
+        ))
+    })?;
+    Ok(own.parent().unwrap_or(&own).to_owned())
+}
+
 /// The directories and the environment for building and testing a client package.
 pub(crate) struct Workshop {
     /// The directory for all build output.
@@ -24,14 +40,8 @@ pub(crate) struct Workshop {
 
 impl Workshop {
     pub(crate) fn new(language: &str, variables: &Variables) -> Result<Workshop, Failure> {
-        let own = std::env::current_exe().map_err(|error| {
-            Failure(format!(
-                "cannot find the path of the xtask executable: {error}"
-            ))
-        })?;
-        // Cargo puts the programs of the workspace beside each other, below its target directory.
-        let programs = own.parent().unwrap_or(&own);
-        let target = programs.parent().unwrap_or(programs);
+        let programs = programs()?;
+        let target = programs.parent().unwrap_or(&programs);
         let program = |variable, name| {
             let given = std::env::var_os(variable).and_then(|it| std::path::absolute(it).ok());
             (variable, given.unwrap_or(programs.join(name)).into())

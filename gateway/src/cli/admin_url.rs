@@ -56,7 +56,10 @@ pub(crate) fn require_one_of(url: &str, servers: &[(String, u16)]) -> Result<(),
 
 /// Returns the host (or socket) and port of each SQL server in the gateway's configuration.
 fn configured(upstream: &Upstream) -> Vec<(String, u16)> {
-    let hosts = upstream.sql_server().into_iter().flat_map(|it| it.endpoints);
+    let hosts = upstream
+        .sql_server()
+        .into_iter()
+        .flat_map(|it| it.endpoints);
     hosts.map(|it| (it.host, it.port)).collect()
 }
 

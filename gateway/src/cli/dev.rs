@@ -24,9 +24,9 @@ use tempfile::TempDir;
 
 use self::database::Database;
 use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, output, uninstall};
+use crate::config::{Config, ConfigError, PostgresConfig, PostgresUrl, Upstream};
 use crate::kinds::AnySection;
 use crate::kinds::KINDS;
-use crate::config::{Config, ConfigError, PostgresConfig, PostgresUrl, Upstream};
 use crate::process;
 
 /// Flags of `gateway dev`.
@@ -137,7 +137,9 @@ impl DevArgs {
                 removal::require_removable(&upstream, self.mysql.as_deref())?;
                 return uninstall::from(&own, &file, false, self.mysql.as_deref(), None);
             }
-            (AnySection::Postgres(config), _) => postgres::install(config, self.ignore_publications)?,
+            (AnySection::Postgres(config), _) => {
+                postgres::install(config, self.ignore_publications)?
+            }
             (AnySection::Mysql(administrator), AnySection::Mysql(own)) => {
                 mysql::install(administrator, own, self.mysql.as_deref())?
             }

@@ -8,8 +8,8 @@ use lockd_runtime::monitoring;
 
 use super::report::unreachable;
 use super::{CHECK_FAILED, CONFIG, Failure, output, runtime};
-use crate::kinds::KINDS;
 use crate::config::Config;
+use crate::kinds::KINDS;
 use crate::net::draining::Progress;
 
 /// Pause between two polls for the number of remaining clients.

@@ -11,8 +11,6 @@ use serde_json::json;
 
 use super::report::{ask_http, unexpected, unreachable};
 use super::{CONFIG, Failure, output, runtime};
-use crate::kinds::AnySection;
-use crate::kinds::KINDS;
 use crate::admission::gateway::{self, Backend};
 use crate::backend::http::control::{Question, Reply};
 use crate::backend::mysql::Mysql;
@@ -20,6 +18,8 @@ use crate::backend::postgres::Postgres;
 use crate::backend::redis::Redis;
 use crate::backend::store::engine::Store;
 use crate::config::{Config, HttpConfig, StoreConfig, Upstream};
+use crate::kinds::AnySection;
+use crate::kinds::KINDS;
 use crate::limits::FENCES_LISTED_MAX;
 use crate::net::topology;
 use crate::net::upstream::CallError;
@@ -65,7 +65,9 @@ pub(super) fn highest(file: &Path) -> Result<(), Failure> {
 pub(super) fn highest_token(config: &Config) -> Result<Option<Token>, Failure> {
     let config = at_primary(config.clone())?;
     Ok(Some(match AnySection::of(&config.upstream) {
-        AnySection::Postgres(server) => ask(own_connections::<Postgres>(&config, server)?.highest())?,
+        AnySection::Postgres(server) => {
+            ask(own_connections::<Postgres>(&config, server)?.highest())?
+        }
         AnySection::Mysql(server) => ask(own_connections::<Mysql>(&config, server)?.highest())?,
         AnySection::Redis(server) => ask(own_connections::<Redis>(&config, server)?.highest())?,
         AnySection::Store(store) => {

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use super::report::{fenced_by, print_findings, print_other_cells};
 use super::{Failure, admin_url, nothing_to_install, output, runtime};
-use crate::kinds::AnySection;
-use crate::kinds::KINDS;
 use crate::backend::mysql;
 use crate::backend::postgres::{self, sql::Options};
 use crate::backend::redis;
 use crate::config::{Config, Policy, PostgresConfig};
+use crate::kinds::AnySection;
+use crate::kinds::KINDS;
 use crate::net::topology;
 use crate::process::server_certificates::require_verified;
 use crate::rules::TableRule;

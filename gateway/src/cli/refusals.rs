@@ -9,9 +9,9 @@ use serde_json::json;
 
 use super::fences::{ask, at_primary, clients, own_connections};
 use super::{Failure, UNREACHABLE, output};
-use crate::kinds::KINDS;
 use crate::backend::postgres::Postgres;
 use crate::config::{Config, Policy};
+use crate::kinds::KINDS;
 use crate::limits::FENCES_LISTED_MAX;
 use crate::telemetry::{FencedOut, Listed};
 

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use super::{CONFIG, Failure, UNREACHABLE, output, runtime};
-use crate::kinds::KINDS;
 use crate::backend::http;
 use crate::backend::http::control::{Question, Reply};
 use crate::config::{Config, HttpConfig};
+use crate::kinds::KINDS;
 use crate::process;
 use crate::telemetry::findings::{Finding, Severity};
 
@@ -50,7 +50,7 @@ pub(super) fn lines(findings: &[Finding]) -> Vec<String> {
 /// Tells a gateway that no write with an unknown outcome can still take effect.
 pub(super) fn settle(file: &Path, lock: Option<String>) -> Result<(), Failure> {
     let config = Config::load(file, KINDS)?;
-let Some(server) = config.upstream.get::<HttpConfig>() else {
+    let Some(server) = config.upstream.get::<HttpConfig>() else {
         return Err(Failure {
             code: CONFIG,
             message: format!(

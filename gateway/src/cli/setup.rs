@@ -26,10 +26,10 @@ use self::identity::Identity;
 use self::instance::Instance;
 use self::service::Service;
 use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report, runtime};
-use crate::kinds::KINDS;
 use crate::backend::installed::Installed;
 use crate::backend::postgres::sql::Options;
 use crate::config::{Config, MysqlConfig, machine_role, variable};
+use crate::kinds::KINDS;
 use crate::process::server_certificates::require_verified;
 use crate::telemetry::findings::Finding;
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::report::print_findings;
 use super::{Failure, admin_url, nothing_to_install, output, runtime};
-use crate::kinds::AnySection;
-use crate::kinds::KINDS;
 use crate::backend::mysql;
 use crate::backend::postgres;
 use crate::backend::redis;
 use crate::config::{Config, Upstream};
+use crate::kinds::AnySection;
+use crate::kinds::KINDS;
 use crate::telemetry::findings::Finding;
 
 /// How often the server is asked for connected gateways, and the pause in between. It still lists

@@ -6,9 +6,9 @@ use lockd_protocol::limits::{CLIENT_PROTOCOL_VERSION, CLIENT_PROTOCOL_VERSION_MA
 use lockd_protocol::ticket;
 use lockd_runtime::version;
 
-use crate::kinds::AnySection;
 use crate::backend::{mysql, postgres};
 use crate::config::Upstream;
+use crate::kinds::AnySection;
 use crate::process::in_use;
 
 /// The text of `gateway --version`.

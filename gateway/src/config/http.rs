@@ -9,9 +9,9 @@ use lockd_protocol::types::LockName;
 use serde::Deserialize;
 
 use super::http_url::HttpUrl;
-use super::server::{self, SectionName, UpstreamTls};
 use super::kind::{Context, RawSection};
-use super::{Upstream, RawGuard, Wrong, wrong};
+use super::server::{self, SectionName, UpstreamTls};
+use super::{RawGuard, Upstream, Wrong, wrong};
 use crate::limits::ANSWER_TIMEOUT_DEFAULT;
 use crate::rules::http::{Free, PathGuard, PathRules};
 
@@ -208,8 +208,8 @@ fn path_rules(guards: &[RawGuard], free: &[String]) -> Result<PathRules, Wrong> 
 
 #[cfg(test)]
 mod tests {
+    use super::super::Policy;
     use super::super::tests::parse;
-    use super::super::{Policy};
     use super::*;
 
     const HTTP: &str = r#"
@@ -227,7 +227,12 @@ mod tests {
     "#;
 
     fn http(text: &str) -> HttpConfig {
-        parse(text).unwrap().upstream.get::<HttpConfig>().unwrap().clone()
+        parse(text)
+            .unwrap()
+            .upstream
+            .get::<HttpConfig>()
+            .unwrap()
+            .clone()
     }
 
     #[test]

@@ -54,7 +54,10 @@ pub fn read<R: RawSection + DeserializeOwned + 'static>(
 }
 
 /// Deserializes the sections of `kinds` in a file's text, and the rest of it as `T`.
-pub(super) fn split<T: DeserializeOwned>(text: &str, kinds: Kinds) -> Result<(T, Sections), String> {
+pub(super) fn split<T: DeserializeOwned>(
+    text: &str,
+    kinds: Kinds,
+) -> Result<(T, Sections), String> {
     let describe = |error| files::describe(text, &error);
     let mut table = DeTable::parse(text).map_err(describe)?;
     let mut sections = Vec::new();

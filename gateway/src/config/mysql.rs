@@ -233,7 +233,12 @@ mod tests {
     "#;
 
     fn mysql(text: &str) -> MysqlConfig {
-        parse(text).unwrap().upstream.get::<MysqlConfig>().unwrap().clone()
+        parse(text)
+            .unwrap()
+            .upstream
+            .get::<MysqlConfig>()
+            .unwrap()
+            .clone()
     }
 
     #[test]
@@ -275,7 +280,12 @@ mod tests {
         ] {
             let text = MYSQL.replacen("3307/shop", url, 1);
             let config = parse(&text.replacen("[mysql]\n", &format!("[mysql]\n{more}"), 1));
-            let config = config.unwrap().upstream.get::<MysqlConfig>().unwrap().clone();
+            let config = config
+                .unwrap()
+                .upstream
+                .get::<MysqlConfig>()
+                .unwrap()
+                .clone();
             assert_eq!(config.tls, expected);
         }
     }

@@ -159,7 +159,8 @@ struct RawPooler {
 impl RawPooler {
     fn check(self, dir: &Path) -> Result<PoolerConfig, Wrong> {
         let pooler = [Endpoint::new(&self.host, self.port)];
-        let (tls, ca) = SectionName("postgres.pooler").encryption(dir, &pooler, self.tls, self.ca)?;
+        let (tls, ca) =
+            SectionName("postgres.pooler").encryption(dir, &pooler, self.tls, self.ca)?;
         Ok(PoolerConfig {
             host: self.host,
             port: self.port,
@@ -267,8 +268,8 @@ impl Raw {
 
 #[cfg(test)]
 mod tests {
+    use super::super::LockService;
     use super::super::tests::{POSTGRES, parse};
-    use super::super::{LockService};
     use super::*;
 
     #[test]
@@ -321,7 +322,12 @@ mod tests {
         let error = parse(&row).unwrap_err().to_string();
         assert!(error.contains("postgres.pooler") && error.contains("transaction"));
         let moded = row.replacen("[postgres]", "[postgres]\nmode = \"transaction\"", 1);
-        let postgres = parse(&moded).unwrap().upstream.get::<PostgresConfig>().unwrap().clone();
+        let postgres = parse(&moded)
+            .unwrap()
+            .upstream
+            .get::<PostgresConfig>()
+            .unwrap()
+            .clone();
         assert_eq!(postgres.mode, FenceMode::Transaction);
         assert_eq!(postgres.pooler.unwrap().port, 6432);
     }

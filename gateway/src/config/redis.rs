@@ -7,9 +7,9 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 
-use super::server::{SectionName, UpstreamTls, current_password};
 use super::kind::{Context, RawSection};
-use super::{Upstream, Endpoint, RawGuard, TlsFiles, Wrong, encryption, wrong};
+use super::server::{SectionName, UpstreamTls, current_password};
+use super::{Endpoint, RawGuard, TlsFiles, Upstream, Wrong, encryption, wrong};
 use crate::limits::{FREE_GLOBS_MAX, HOSTS_MAX};
 use crate::rules::redis::{FENCE_KEY, KeyGuard, KeyPattern};
 

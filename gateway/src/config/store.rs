@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::kind::{Context, RawSection};
-use super::{Upstream, RawGuard, Wrong, wrong};
+use super::{RawGuard, Upstream, Wrong, wrong};
 use crate::rules::KeyRules;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -68,10 +68,20 @@ mod tests {
     fn a_store_without_rules_goes_by_path() {
         let text = "listen = \"127.0.0.1:0\"\n[store]\ndata = \"d\"\n\
                     [cell]\nclient_config = \"c\"\n";
-        let store = parse(text).unwrap().upstream.get::<StoreConfig>().unwrap().clone();
+        let store = parse(text)
+            .unwrap()
+            .upstream
+            .get::<StoreConfig>()
+            .unwrap()
+            .clone();
         assert_eq!(store.rules, KeyRules::Path);
         let with_rule = format!("{text}[[guard]]\nkey = \"o/\"\nlock = \"o/%\"\n");
-        let store = parse(&with_rule).unwrap().upstream.get::<StoreConfig>().unwrap().clone();
+        let store = parse(&with_rule)
+            .unwrap()
+            .upstream
+            .get::<StoreConfig>()
+            .unwrap()
+            .clone();
         assert!(matches!(store.rules, KeyRules::Prefixes(_)));
     }
 }

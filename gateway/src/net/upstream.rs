@@ -303,8 +303,7 @@ impl CallError {
     pub(crate) fn is_tls_failure(&self) -> bool {
         match self {
             CallError::Dial(DialError::Connect { source, .. }) => tls::is_cause_of(source),
-            CallError::Dial(DialError::NoTls { .. })
-            | CallError::Handshake { .. } => true,
+            CallError::Dial(DialError::NoTls { .. }) | CallError::Handshake { .. } => true,
             _ => false,
         }
     }

@@ -93,8 +93,11 @@ pub(super) async fn first_check(
         {
             let what = format!("the gateway cannot use the fence, and refuses tickets: {error}");
             let replies = error.causes().iter().filter_map(CallError::reply);
-            let remedy = config.upstream.missing_tls(&Vec::from_iter(replies.cloned()));
- let remedy = remedy.unwrap_or("run `gateway install`, or correct the gateway's user and password");
+            let remedy = config
+                .upstream
+                .missing_tls(&Vec::from_iter(replies.cloned()));
+            let remedy = remedy
+                .unwrap_or("run `gateway install`, or correct the gateway's user and password");
             insist(vec![Finding::problem(what, remedy).only_for_tickets()])
         }
         found => insist(found?),

@@ -13,9 +13,7 @@ use tokio::time::Instant;
 use super::checking::check_within;
 use super::{ServeError, Server};
 use crate::config::{Config, Endpoint};
-use crate::limits::{
-    FENCE_LOOK_TIMEOUT, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT,
-};
+use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT};
 use crate::net::phase::Phase;
 use crate::net::tasks::SpawnBoxed as _;
 use crate::net::topology::{Choice, Found, Listed, Primary, Survey, Topology};
@@ -62,7 +60,8 @@ impl Following {
         if config.upstream.kind().is_sql {
             survey = survey.with_failover(config.failover);
         }
-        if let Some(earlier) = earlier.filter(|it| it.config.upstream.shares_epochs(&config.upstream))
+        if let Some(earlier) =
+            earlier.filter(|it| it.config.upstream.shares_epochs(&config.upstream))
             && let Some(following) = &earlier.following
         {
             survey = survey.after(&following.listed);

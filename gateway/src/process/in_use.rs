@@ -42,7 +42,10 @@ impl Settings {
 
     /// Compares the file with the configuration that a reload has left in place.
     pub(super) fn record_reload(&self, current: &Config, locks: &Locks) {
-        let on_disk = current.file.as_ref().and_then(|it| Config::load(it, current.kinds).ok());
+        let on_disk = current
+            .file
+            .as_ref()
+            .and_then(|it| Config::load(it, current.kinds).ok());
         let wanted = on_disk.as_ref().unwrap_or(current);
         let mut lasting = self.at_start.lasting_changes(wanted);
         lasting.extend(current.blocking_change(wanted));

@@ -10,7 +10,10 @@ pub(crate) fn findings(config: &Config) -> Vec<Finding> {
     let locks = BTreeSet::from_iter(config.upstream.rule_locks());
     let starred = locks.iter().filter(|lock| lock.contains('*'));
     let stars = starred.map(|lock| literal_star(lock));
-    let tls = [unused_authorities(&config.upstream), config.upstream.advice(config)];
+    let tls = [
+        unused_authorities(&config.upstream),
+        config.upstream.advice(config),
+    ];
     stars.chain(tls.into_iter().flatten()).collect()
 }
 

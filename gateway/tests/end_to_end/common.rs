@@ -315,7 +315,11 @@ impl Bed {
     }
 
     pub fn postgres(&self) -> PostgresConfig {
-        self.config().upstream.get::<PostgresConfig>().unwrap().clone()
+        self.config()
+            .upstream
+            .get::<PostgresConfig>()
+            .unwrap()
+            .clone()
     }
 
     /// A gateway in transaction mode, straight to the server or through a pooler.

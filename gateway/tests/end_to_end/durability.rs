@@ -1,8 +1,8 @@
 //! Compares the application's data with and without the fence, after a restart, a crash and a
 //! failover of each SQL server. Both runs must keep exactly the acknowledged commits.
 
-use gateway::kinds::AnySection;
 use gateway::backend;
+use gateway::kinds::AnySection;
 use lockd_testbed::Server;
 use lockd_testbed::mariadb::replication;
 use mysql_async::Row;

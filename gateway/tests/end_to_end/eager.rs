@@ -3,8 +3,10 @@
 
 use std::time::Instant;
 
+use gateway::config::{
+    Config, HttpConfig, LockService, MysqlConfig, PostgresConfig, RedisConfig, StoreConfig,
+};
 use gateway::kinds::KINDS;
-use gateway::config::{Config, HttpConfig, LockService, MysqlConfig, PostgresConfig, RedisConfig, StoreConfig};
 use gateway::process;
 use lockd_client::LockGuard;
 use lockd_testbed::fenced::connect_postgres;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use gateway::config::PostgresConfig;
 use gateway::backend::mysql::admin::Admin;
+use gateway::config::Config;
 use gateway::config::Policy;
-use gateway::config::{Config};
+use gateway::config::PostgresConfig;
 use gateway::telemetry::Telemetry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

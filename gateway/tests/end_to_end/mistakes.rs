@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use gateway::config::MysqlConfig;
 use gateway::backend::mysql::check::check;
+use gateway::config::MysqlConfig;
 
 use crate::common::mysql::{is_mysql, require_mariadb};
 use crate::common::redis::{Client, command};
@@ -167,7 +167,12 @@ async fn check_names_the_global_privileges_of_roles_mariadb_only() {
             admin.run(&grant).await;
         }
     }
-    let config = fixture.config().upstream.get::<MysqlConfig>().unwrap().clone();
+    let config = fixture
+        .config()
+        .upstream
+        .get::<MysqlConfig>()
+        .unwrap()
+        .clone();
     let findings = check(&config).await.unwrap();
     let of = |grantee: String| {
         let said = findings.iter().map(|it| it.what.strip_prefix(&grantee));

@@ -5,10 +5,10 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use gateway::kinds::KINDS;
-use gateway::config::PostgresConfig;
 use gateway::backend::postgres::install;
-use gateway::config::{Config};
+use gateway::config::Config;
+use gateway::config::PostgresConfig;
+use gateway::kinds::KINDS;
 use gateway::process;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

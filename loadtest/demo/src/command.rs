@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use gateway::kinds::KINDS;
 use gateway::ServeError;
+use gateway::kinds::KINDS;
 use lockd_harness::keeper::{self, Kept, Timeouts};
 use lockd_harness::program::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
 use lockd_harness::terminal::print_line;
@@ -57,7 +57,8 @@ impl Role {
             Role::Node { config } => Ok(serve_node(&config, node_exit_code)),
             Role::Gateway { config } => {
                 begin_to_serve();
-                let config = gateway::config::Config::load(&config, KINDS).map_err(ServeError::from);
+                let config =
+                    gateway::config::Config::load(&config, KINDS).map_err(ServeError::from);
                 let served = config.and_then(|config| gateway::serve(&config));
                 let served = served.map(|()| ExitCode::SUCCESS);
                 served.map_err(|error| error.to_string())

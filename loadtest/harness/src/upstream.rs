@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use gateway::kinds::{AnySection, KINDS};
 use gateway::backend;
 use gateway::config::Config;
+use gateway::kinds::{AnySection, KINDS};
 use lockd_testbed::fenced::GatewayConfig;
 use lockd_testbed::process::{Process, ProcessError};
 

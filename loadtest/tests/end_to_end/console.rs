@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use gateway::kinds::KINDS;
 use gateway::config::Config;
+use gateway::kinds::KINDS;
 use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;

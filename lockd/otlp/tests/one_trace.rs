@@ -87,7 +87,8 @@ async fn spans_of_one_grant_form_one_trace() {
         "listen = \"127.0.0.1:0\"\n[cell]\nclient_config = {:?}\n[store]\ndata = \"data\"",
         cell.gateway_config()
     );
-    let config_of_gateway = gateway::config::Config::parse(&dir.path().join("a.toml"), &text, KINDS);
+    let config_of_gateway =
+        gateway::config::Config::parse(&dir.path().join("a.toml"), &text, KINDS);
     let (gateway, serving) = gateway::process::bind(&config_of_gateway.unwrap())
         .await
         .unwrap();

@@ -8,14 +8,14 @@ use crate::config::http::Raw;
 use crate::config::{Config, Endpoint, HttpConfig, Kind, kind};
 use crate::lock_service::LockdCell;
 use crate::net::listen::{Entrance, Serving};
+use crate::net::tasks::Boxed;
 use crate::net::tls::TlsError;
 use crate::net::topology::Call;
+use crate::process::ServeError;
+use crate::process::lock_service::Locks;
 use crate::process::served::Served;
 use crate::process::server_certificates::{Host, Protocol};
 use crate::section::{Remote, Section};
-use crate::net::tasks::Boxed;
-use crate::process::ServeError;
-use crate::process::lock_service::Locks;
 use crate::telemetry::findings::Finding;
 
 /// An HTTP server, as an entry of a program's table.

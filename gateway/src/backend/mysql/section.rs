@@ -13,14 +13,14 @@ use crate::config::mysql::Raw;
 use crate::config::{Config, Kind, MysqlConfig, UpstreamTls, current_password, kind};
 use crate::limits::{SURVEY_PATIENCE, SURVEY_PAUSE};
 use crate::net::phase::Spared;
+use crate::net::tasks::Boxed;
 use crate::net::topology::{Call, Found, Topology};
 use crate::net::upstream::{ErrorReply, InstallError};
+use crate::process::ServeError;
+use crate::process::lock_service::Locks;
 use crate::process::served::{self, Served};
 use crate::process::server_certificates::{Handshake, Host, Protocol, Role};
 use crate::section::{CellList, Remote, Section};
-use crate::net::tasks::Boxed;
-use crate::process::ServeError;
-use crate::process::lock_service::Locks;
 use crate::telemetry::findings::Finding;
 
 /// MariaDB and MySQL, as an entry of a program's table.
@@ -132,7 +132,9 @@ impl CellList for MysqlConfig {
 impl Handshake for MysqlConfig {
     fn presented<'a>(&'a self, host: &'a Host) -> Call<'a, Vec<CertificateDer<'static>>> {
         Box::pin(async {
-            let target = host.target("MariaDB")?.with_identity(self.identity.as_ref())?;
+            let target = host
+                .target("MariaDB")?
+                .with_identity(self.identity.as_ref())?;
             let file = self.password_file.as_deref();
             let password = current_password(file, self.password.as_deref()).unwrap_or_default();
             certificates::presented(&target, &self.user, &password).await

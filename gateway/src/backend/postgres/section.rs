@@ -10,14 +10,14 @@ use super::{Postgres, cells, check, encryption};
 use crate::config::postgres::Raw;
 use crate::config::{Config, Endpoint, Kind, PostgresConfig, UpstreamTls, kind};
 use crate::net::phase::{ServerProcess, Spared};
+use crate::net::tasks::Boxed;
 use crate::net::topology::{Call, Found, Topology};
 use crate::net::upstream::{ErrorReply, InstallError};
+use crate::process::ServeError;
+use crate::process::lock_service::Locks;
 use crate::process::served::{self, Served};
 use crate::process::server_certificates::{Handshake, Host, Protocol, Role};
 use crate::section::{CellList, Remote, Section};
-use crate::net::tasks::Boxed;
-use crate::process::ServeError;
-use crate::process::lock_service::Locks;
 use crate::telemetry::findings::Finding;
 
 /// PostgreSQL, as an entry of a program's table.

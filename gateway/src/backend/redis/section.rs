@@ -6,14 +6,14 @@ use super::{Redis, check, primary};
 use crate::config::redis::Raw;
 use crate::config::{Config, Endpoint, Kind, RedisConfig, Upstream, UpstreamTls, kind};
 use crate::limits::HOSTS_MAX;
+use crate::net::tasks::Boxed;
 use crate::net::topology::{Call, Topology};
+use crate::process::ServeError;
+use crate::process::lock_service::Locks;
 use crate::process::served::{self, Served};
 use crate::process::server_certificates::{Host, Protocol, Role};
 use crate::rules::Guard;
 use crate::section::{Remote, Section};
-use crate::net::tasks::Boxed;
-use crate::process::ServeError;
-use crate::process::lock_service::Locks;
 use crate::telemetry::findings::Finding;
 
 /// Redis, as an entry of a program's table.
@@ -82,7 +82,10 @@ impl Section for RedisConfig {
                 return Vec::new();
             }
             let nodes = primary::listed_nodes(self).await.unwrap_or_default();
-            let nodes = nodes.iter().take(HOSTS_MAX).map(|it| host(self, it, "node"));
+            let nodes = nodes
+                .iter()
+                .take(HOSTS_MAX)
+                .map(|it| host(self, it, "node"));
             let sentinels = self.sentinel.iter().flat_map(|it| &it.endpoints);
             Vec::from_iter(nodes.chain(sentinels.map(|it| host(self, it, "Sentinel"))))
         })
@@ -99,7 +102,9 @@ impl Section for RedisConfig {
     }
 
     fn shares_epochs(&self, other: &Upstream) -> bool {
-        let other = other.get::<RedisConfig>().and_then(|it| it.sentinel.as_ref());
+        let other = other
+            .get::<RedisConfig>()
+            .and_then(|it| it.sentinel.as_ref());
         let (Some(own), Some(other)) = (&self.sentinel, other) else {
             return false;
         };

@@ -11,15 +11,15 @@ use crate::config::{Config, Kind, StoreConfig, kind};
 use crate::lock_service::tickets::Tickets;
 use crate::lock_service::{Cell, LockdCell};
 use crate::net::listen::{Entrance, Serving};
+use crate::net::tasks::Boxed;
 use crate::net::tls::{self, TlsError};
 use crate::net::topology::Call;
+use crate::process::ServeError;
+use crate::process::lock_service::Locks;
 use crate::process::served::Served;
 use crate::process::server_certificates::Host;
 use crate::section::{Remote, Section};
 use crate::telemetry::Telemetry;
-use crate::net::tasks::Boxed;
-use crate::process::ServeError;
-use crate::process::lock_service::Locks;
 use crate::telemetry::findings::Finding;
 
 /// The embedded store, as an entry of a program's table.

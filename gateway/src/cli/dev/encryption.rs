@@ -3,10 +3,10 @@
 
 use std::net::SocketAddr;
 
-use crate::kinds::AnySection;
 use crate::backend::postgres::wire::upstream;
 use crate::cli::{CONFIG, Failure, UNREACHABLE, runtime};
 use crate::config::{Config, Upstream, UpstreamTls};
+use crate::kinds::AnySection;
 use crate::process::ServeError;
 use crate::process::server_certificates::require_verified;
 

@@ -2,9 +2,9 @@
 
 use super::origin::{Origin, refusal};
 use super::{mysql, postgres};
-use crate::kinds::AnySection;
 use crate::cli::{Failure, uninstall};
 use crate::config::Upstream;
+use crate::kinds::AnySection;
 
 /// Fails unless the fence belongs to a trial that has ended. `upstream` has the administrator's
 /// login.

@@ -3,17 +3,17 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{FURTHER_DATABASE, SECOND_WAY, unusable};
-use crate::kinds::AnySection;
 use crate::backend::installed::{Installed, Unfit};
 use crate::backend::mysql::administrator::{DENIED, UNTRUSTED_CREATOR};
 use crate::backend::mysql::connection::INSECURE_TRANSPORT;
 use crate::backend::mysql::{self, survey::JobTls};
+use crate::backend::postgres::wire::upstream::NO_TLS_ADVICE;
 use crate::backend::postgres::{self, sql::Options};
 use crate::cli::{CHECK_FAILED, Failure, runtime};
 use crate::config::{Config, MysqlConfig, PostgresConfig};
+use crate::kinds::AnySection;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::topology::{self, Topology};
-use crate::backend::postgres::wire::upstream::NO_TLS_ADVICE;
 use crate::net::upstream::{CallError, InstallError};
 use crate::telemetry::findings::Finding;
 

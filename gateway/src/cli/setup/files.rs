@@ -13,10 +13,10 @@ use toml_edit::DocumentMut;
 use super::database::Database;
 use super::instance::{self, Instance};
 use super::{FURTHER_DATABASE, SECOND_WAY, SetupArgs, document, unusable};
-use crate::kinds::KINDS;
 use crate::cli::report::print_findings;
 use crate::cli::{Failure, admin_url};
 use crate::config::{Config, Destination, Policy, machine_role};
+use crate::kinds::KINDS;
 use crate::net::tls::credentials;
 use crate::telemetry::findings::Finding;
 

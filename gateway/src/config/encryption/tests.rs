@@ -78,7 +78,12 @@ fn a_remote_node_of_local_sentinels_is_verified_by_default() {
         ("", "127.0.0.1", Disable),
         ("tls = 'disable'", "10.0.0.1", Disable),
     ] {
-        let redis = config("1", &format!("{local}{more}")).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
+        let redis = config("1", &format!("{local}{more}"))
+            .unwrap()
+            .upstream
+            .get::<RedisConfig>()
+            .unwrap()
+            .clone();
         let node = redis.of_node(&Endpoint::new(host, 1));
         assert_eq!(node.tls, expected, "{more} {host}");
         assert_eq!(node.ca.is_some(), expected == VerifyFull);

@@ -23,7 +23,12 @@ const REDIS: &str = r#"
 
 #[test]
 fn a_server_has_users_free_keys_and_rules() {
-    let redis = parse(REDIS).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
+    let redis = parse(REDIS)
+        .unwrap()
+        .upstream
+        .get::<RedisConfig>()
+        .unwrap()
+        .clone();
     assert_eq!(
         (redis.port, redis.users.len(), redis.free.len()),
         (6379, 1, 1)
@@ -38,7 +43,12 @@ fn a_server_has_users_free_keys_and_rules() {
 #[test]
 fn rules_are_the_same_in_any_order() {
     let rules = |text: &str| {
-        let redis = parse(text).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
+        let redis = parse(text)
+            .unwrap()
+            .upstream
+            .get::<RedisConfig>()
+            .unwrap()
+            .clone();
         redis.rules
     };
     let (head, guards) = REDIS.split_once("[[guard]]").unwrap();
@@ -57,7 +67,12 @@ fn rules_are_the_same_in_any_order() {
 
 #[test]
 fn everything_else_can_be_free() {
-    let redis = parse(&REDIS.replace("cache:*", "*")).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
+    let redis = parse(&REDIS.replace("cache:*", "*"))
+        .unwrap()
+        .upstream
+        .get::<RedisConfig>()
+        .unwrap()
+        .clone();
     for glob in [
         "[^ilo]*",
         "order[^s]*",
@@ -128,7 +143,12 @@ fn the_data_fence_needs_no_login_and_takes_no_applications() {
     assert!(error.contains("redis.app"), "{error}");
     let unused = ["[[redis.app]]", "name = \"app\"", "user = \"gw\""];
     let data = unused.iter().fold(data, |text, it| text.replace(it, ""));
-    let redis = parse(&data.replace("password", "#")).unwrap().upstream.get::<RedisConfig>().unwrap().clone();
+    let redis = parse(&data.replace("password", "#"))
+        .unwrap()
+        .upstream
+        .get::<RedisConfig>()
+        .unwrap()
+        .clone();
     assert!(redis.is_in_data() && redis.user == "default" && redis.password.is_empty());
     assert!(parse(&data.replace("\"data\"", "\"date\"")).is_err());
 }

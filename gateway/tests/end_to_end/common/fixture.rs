@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use gateway::kinds::{AnySection, KINDS};
 use gateway::backend;
 use gateway::config::{Config, TlsFiles};
+use gateway::kinds::{AnySection, KINDS};
 use gateway::lock_service::{Cell, StaticCell};
 use lockd_testbed::Server;
 use tempfile::TempDir;

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use gateway::kinds::KINDS;
-use gateway::config::HttpConfig;
 use gateway::backend::http::Gateway;
-use gateway::config::{Config};
+use gateway::config::Config;
+use gateway::config::HttpConfig;
+use gateway::kinds::KINDS;
 use gateway::lock_service::{Cell, StaticCell};
 use lockd_protocol::types::Token;
 use tempfile::TempDir;

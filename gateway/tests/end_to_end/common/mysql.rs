@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::install;
-use gateway::config::{MysqlConfig};
+use gateway::config::MysqlConfig;
 use gateway::telemetry::findings::Finding;
 use lockd_testbed::fenced::connect_mysql;
 use lockd_testbed::{Server, mariadb};
@@ -221,7 +221,7 @@ impl MysqlBed {
     /// Starts a gateway whose section `[mysql]` is changed.
     pub async fn gateway_where(&self, change: impl FnOnce(&mut MysqlConfig)) -> Running {
         self.gateway_with(|config| change(config.upstream.get_mut().unwrap()))
-        .await
+            .await
     }
 
     /// Starts a gateway that sweeps old marks as often as allowed. The test needs a database server

@@ -205,7 +205,11 @@ impl RedisBed {
     }
 
     pub fn redis_of(&self, settings: &GatewayConfig) -> RedisConfig {
-        self.parse(settings).upstream.get::<RedisConfig>().unwrap().clone()
+        self.parse(settings)
+            .upstream
+            .get::<RedisConfig>()
+            .unwrap()
+            .clone()
     }
 
     /// Installs the fence with these settings, as the administrator, and returns the notes.

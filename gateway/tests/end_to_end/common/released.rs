@@ -1,9 +1,21 @@
-//! Runs the `gateway` program of a release beside the current one, for the tests of upgrades.
+//! The install scripts and `gateway` programs of the releases, for the tests of upgrades.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::{GatewayProcess, start_with};
+
+/// Returns a release's install script by its name, such as `postgres_0.11.0`. `cargo xtask fences`
+/// prints and adds them.
+pub fn captured(name: &str) -> &'static str {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released.tar.xz");
+    let mut tar = Command::new("tar");
+    tar.args(["-xJOf", archive, &format!("{name}.sql")]);
+    let output = tar.output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{name}: {error}");
+    String::from_utf8(output.stdout).unwrap().leak()
+}
 
 /// A `gateway` executable.
 pub struct Program(PathBuf);

@@ -5,6 +5,7 @@ use lockd_testbed::{Server, postgres};
 use super::{WRITE, logical_postgres};
 use crate::common::mysql::{self, is_mysql};
 use crate::common::presenting::present_in_query;
+use crate::common::released::captured;
 use crate::common::{
     Connection, Database, Fixture, GatewayConfig, LiveCell, Watched, run_gateway, tests, until,
 };
@@ -211,14 +212,14 @@ async fn install_release_0_11_0(fixture: &Fixture) {
 
 async fn downgrade_to_0_11_0(fixture: &Fixture) {
     if fixture.kind == Database::Postgres {
-        let script = include_str!("../released/postgres_0.11.0.sql");
+        let script = captured("postgres_0.11.0");
         fixture
             .sql(&script.replace("{database}", &fixture.database))
             .await;
         return;
     }
     let hex = |text: &str| data_encoding::HEXLOWER.encode(text.as_bytes());
-    let script = include_str!("../released/mysql_0.11.0.sql")
+    let script = captured("mysql_0.11.0")
         .replace("shop", &fixture.database)
         .replace(&hex("shop"), &hex(&fixture.database));
     let (_, body) = script.split_once("delimiter //\n").unwrap();

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use gateway::kinds::AnySection;
 use gateway::backend::{mysql, postgres};
+use gateway::kinds::AnySection;
 use gateway::telemetry::{FencedOut, Report};
 use serde_json::Value;
 use tokio::net::TcpListener;

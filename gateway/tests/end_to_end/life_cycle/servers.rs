@@ -7,6 +7,7 @@ use lockd_testbed::{Pair as _, Server};
 use mysql_async::prelude::Queryable as _;
 
 use crate::common::mysql::{self, is_mysql};
+use crate::common::released::captured;
 use crate::common::{Connection, Database, GatewayConfig, until};
 
 /// The jobs' table and user, and the two tables that the released scripts guard.
@@ -87,9 +88,9 @@ impl Servers {
     /// Installs the fence of 0.11.0.
     pub(super) async fn install_released(&self) {
         let statements = match self {
-            Servers::Postgres(_) => vec![include_str!("../released/postgres_0.11.0.sql")],
+            Servers::Postgres(_) => vec![captured("postgres_0.11.0")],
             Servers::Mysql(_) => {
-                let script = include_str!("../released/mysql_0.11.0.sql");
+                let script = captured("mysql_0.11.0");
                 let (_, body) = script.split_once("delimiter //\n").unwrap();
                 body.split_terminator("\n//\n").collect()
             }

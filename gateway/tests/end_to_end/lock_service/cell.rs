@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use gateway::kinds::KINDS;
 use gateway::config::Config;
+use gateway::kinds::KINDS;
 use lockd::dev::DevCell;
 use lockd_client::{Client, LockGuard, Wait};
 use lockd_testbed::process::Process;

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use gateway::kinds::KINDS;
 use gateway::config::{Config, LockService, TlsFiles};
+use gateway::kinds::KINDS;
 use gateway::lock_service::{Cell as _, ZookeeperCell};
 use lockd_protocol::types::{LockName, Token};
 

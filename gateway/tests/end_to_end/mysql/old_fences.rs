@@ -12,19 +12,20 @@ use mysql_async::prelude::Queryable;
 use crate::common::mysql::{
     MysqlBed, number, refused, require_mariadb, run, run_all, start_server,
 };
+use crate::common::released::captured;
 use crate::common::run_gateway;
 use crate::scenarios::commands::assert_only_notes;
 
-const VERSION_2: &str = include_str!("../released/mysql_0.1.0.sql");
-const VERSION_3: &str = include_str!("../released/mysql_0.2.0.sql");
-const VERSION_5: &str = include_str!("../released/mysql_0.3.0.sql");
-const VERSION_6: &str = include_str!("../released/mysql_0.4.0.sql");
-const VERSION_7: &str = include_str!("../released/mysql_0.5.0.sql");
-pub(super) const VERSION_8: &str = include_str!("../released/mysql_0.6.0.sql");
-pub(super) const REVISION_2: &str = include_str!("../released/mysql_0.7.0.sql");
-pub(super) const REVISION_3: &str = include_str!("../released/mysql_0.8.0.sql");
-const REVISION_4: &str = include_str!("../released/mysql_0.10.0.sql");
-const REVISION_5: &str = include_str!("../released/mysql_0.11.0.sql");
+const VERSION_2: &str = "mysql_0.1.0";
+const VERSION_3: &str = "mysql_0.2.0";
+const VERSION_5: &str = "mysql_0.3.0";
+const VERSION_6: &str = "mysql_0.4.0";
+const VERSION_7: &str = "mysql_0.5.0";
+pub(super) const VERSION_8: &str = "mysql_0.6.0";
+pub(super) const REVISION_2: &str = "mysql_0.7.0";
+pub(super) const REVISION_3: &str = "mysql_0.8.0";
+const REVISION_4: &str = "mysql_0.10.0";
+const REVISION_5: &str = "mysql_0.11.0";
 
 /// The sequence number of a binding registration.
 const BINDING: i64 = (3 << 61) + 2;
@@ -50,18 +51,20 @@ async fn uninstall(bed: &MysqlBed) {
 }
 
 /// Replaces the fence on the test's tables with that of an earlier version.
-pub(super) async fn install_released(bed: &MysqlBed, script: &str) {
+pub(super) async fn install_released(bed: &MysqlBed, release: &str) {
     uninstall(bed).await;
-    run_released(bed, script).await;
+    run_released(bed, release).await;
 }
 
 /// Runs an earlier version's installation script.
-pub(super) async fn run_released(bed: &MysqlBed, script: &str) {
+pub(super) async fn run_released(bed: &MysqlBed, release: &str) {
     let admin = &mut bed.admin().await;
     run(admin, "set session sql_mode = ''").await.unwrap();
     let hex = |text: &str| text.bytes().map(|byte| format!("{byte:02x}")).collect();
     let (from, to): (String, String) = (hex("shop"), hex(&bed.database));
-    let sql = script.replace("shop", &bed.database).replace(&from, &to);
+    let sql = captured(release)
+        .replace("shop", &bed.database)
+        .replace(&from, &to);
     let (_, statements) = sql.split_once("delimiter //\n").unwrap();
     for statement in statements.split("\n//\n").filter(|s| !s.trim().is_empty()) {
         run(admin, statement)
@@ -140,9 +143,8 @@ async fn no_gateway_serves_on_a_fence_from_before_0_11_0() {
     let file = bed.settings().write(&bed.dir);
     let versions = [VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7];
     let revisions = [VERSION_8, REVISION_2, REVISION_3, REVISION_4];
-    for script in [&versions[..], &revisions].concat() {
-        install_released(&bed, script).await;
-        let release = script.lines().next().unwrap();
+    for release in [&versions[..], &revisions].concat() {
+        install_released(&bed, release).await;
         let mut without_rules = bed.mysql();
         without_rules.guards.clear();
         for config in [bed.mysql(), without_rules] {
@@ -295,10 +297,10 @@ async fn a_table_with_the_triggers_of_version_3_stays_guarded_until_it_is_upgrad
 
 /// Upgrades an earlier release's fence under load, and checks that marks and admitted connections
 /// stay and that no write is aborted.
-async fn upgrade_under_load(script: &str) {
+async fn upgrade_under_load(release: &str) {
     let bed = MysqlBed::on(Arc::new(start_server(&["--default-time-zone=+03:00"]))).await;
     let of_new_fence = bed.sql(ROUTINES).await;
-    install_released(&bed, script).await;
+    install_released(&bed, release).await;
     let is_done = Arc::new(AtomicBool::new(false));
     let mut writers = Vec::new();
     for id in 1..=2 {

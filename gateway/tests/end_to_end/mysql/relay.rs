@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use gateway::config::MysqlConfig;
-use gateway::config::{UpstreamTls};
+use gateway::config::UpstreamTls;
 use mysql_async::prelude::Queryable;
 use mysql_async::{ChangeUserOpts, Conn, Opts, OptsBuilder, SslOpts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

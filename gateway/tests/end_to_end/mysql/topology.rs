@@ -4,10 +4,10 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Instant;
 
-use gateway::config::MysqlConfig;
 use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::{install, uninstall};
-use gateway::config::{UpstreamTls};
+use gateway::config::MysqlConfig;
+use gateway::config::UpstreamTls;
 use lockd::dev::DevCell;
 use lockd_testbed::Server;
 use lockd_testbed::mariadb::replication;

@@ -28,8 +28,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
-use gateway::config::MysqlConfig;
 use gateway::backend::mysql::Gateway;
+use gateway::config::MysqlConfig;
 use gateway::net::listen::{Address, Listener};
 use mysql_async::{Conn, OptsBuilder};
 

@@ -15,6 +15,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Statement};
 
 use crate::common::production::search_path;
+use crate::common::released::captured;
 use crate::common::{
     Bed, Database, Fixture, attempt, connect, refused, start_server, start_server_with,
     try_connect, until,
@@ -190,7 +191,7 @@ async fn uninstalling_removes_everything_that_was_installed() {
 
 /// The install script of release 8254c1e, for the test configuration with a lock for each row of
 /// `stock`.
-pub(crate) const RELEASED: &str = include_str!("../released/postgres_0.1.0.sql");
+pub(crate) const RELEASED: &str = "postgres_0.1.0";
 
 /// The statements that the gateway of release 8254c1e prepares.
 const RELEASED_CALLS: [&str; 14] = [
@@ -255,7 +256,7 @@ async fn a_released_gateway_survives_a_fence_upgrade() {
     config.guards[1].lock = TableLock::parse("stock/{id}").unwrap();
     uninstall(&config, Some(&url)).await.unwrap();
     let admin = bed.admin().await;
-    let released = RELEASED.replace("{database}", &bed.database);
+    let released = captured(RELEASED).replace("{database}", &bed.database);
     admin.batch_execute(&released).await.unwrap();
     let begin = "select fence.set_horizon(fence.begin_era(), 0)";
     admin.batch_execute(begin).await.unwrap();

@@ -9,6 +9,7 @@ use std::process::{Command, Output, Stdio};
 use lockd_testbed::process::Process;
 use lockd_testbed::{Server, postgres};
 
+use crate::common::released::captured;
 use crate::common::trial::Trial;
 use crate::common::{Connection, Database, Fixture, GatewayConfig, PATIENCE, run_gateway};
 use crate::scenarios::commands::expect_gateway;
@@ -257,7 +258,7 @@ async fn dev_removes_no_fence_that_is_in_use_or_that_install_has_adopted() {
 async fn dev_recognises_a_released_trial_by_its_role() {
     let bed = super::installing::bare_bed().await;
     let (admin, url) = (bed.admin().await, bed.admin_url());
-    let by_install = include_str!("../released/postgres_0.4.0.sql");
+    let by_install = captured("postgres_0.4.0");
     let by_trial = by_install.replace("'fence_gateway'", "'postgres'");
     for (scripts, code) in [(&[&*by_trial][..], 0), (&[&by_trial, by_install], 2)] {
         for script in scripts {

@@ -8,6 +8,7 @@ use lockd_testbed::manual::blocks;
 
 use super::installing::{bare_bed, problems};
 use super::old_fences::RELEASED;
+use crate::common::released::captured;
 use crate::common::{Bed, connect, refused};
 use crate::scenarios::commands::{postgres_tool, succeed};
 
@@ -37,7 +38,7 @@ async fn administrator_upgrades_each_released_fence_and_removes_its_rule() {
     let (bed, url) = hosted().await;
     let (config, boss, app) = (bed.postgres(), connect(&url).await, bed.bypass().await);
     for (number, script) in RELEASED.iter().enumerate() {
-        let mut script = script.replace("{database}", &bed.database);
+        let mut script = captured(script).replace("{database}", &bed.database);
         if number == 0 {
             // With the first release, the administrator had to join the owner by hand.
             let join = "create role fence_owner nologin; grant fence_owner to boss;";
@@ -99,7 +100,7 @@ async fn a_fence_that_was_installed_repeatedly_can_be_dumped_and_restored() {
     let superuser = bed.admin_url();
     for (copy, installer) in [("by_superuser", &superuser), ("by_boss", &url)] {
         for _ in 0..2 {
-            boss.batch_execute(RELEASED[4]).await.unwrap();
+            boss.batch_execute(captured(RELEASED[4])).await.unwrap();
         }
         let is_open = "has_schema_privilege('public', 'fence', 'usage')";
         assert!(!holds(&bed, is_open).await);
@@ -120,7 +121,7 @@ async fn a_fence_that_was_installed_repeatedly_can_be_dumped_and_restored() {
         admin.batch_execute(&drop).await.unwrap();
     }
     install(&bed.postgres(), Some(&url)).await.unwrap();
-    boss.batch_execute(RELEASED[4]).await.unwrap();
+    boss.batch_execute(captured(RELEASED[4])).await.unwrap();
     assert!(holds(&bed, "not has_schema_privilege('public', 'fence', 'usage')").await);
 }
 

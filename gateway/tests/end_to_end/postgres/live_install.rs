@@ -9,6 +9,7 @@ use gateway::backend::postgres::check::check;
 use gateway::config::Policy;
 use tokio_postgres::Client;
 
+use crate::common::released::captured;
 use crate::common::{Bed, start_server, start_server_with, until};
 use crate::postgres::administration::{RELEASED, Released};
 use crate::postgres::installing::bare_bed;
@@ -263,7 +264,7 @@ async fn an_admin_url_of_another_place_stops_both_commands() {
 /// gateway also admits holders meanwhile.
 async fn upgrade_under_load(released: &str, revision: u32) {
     let bed = bare_bed().await;
-    let config = parsed(&bed, &install_released(&bed, released).await);
+    let config = parsed(&bed, &install_released(&bed, captured(released)).await);
     let rules = rule("orders", "orders/%") + &rule("stock", "stock/{id}");
     let found = check(&config).await.unwrap();
     let is_rolling = released == OLDEST_SERVED;
@@ -314,32 +315,32 @@ async fn the_fence_of_8254c1e_is_upgraded_under_load() {
 
 #[tokio::test]
 async fn the_fence_of_version_1_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/postgres_0.2.0.sql"), 1).await;
+    upgrade_under_load("postgres_0.2.0", 1).await;
 }
 
 #[tokio::test]
 async fn the_fence_of_version_4_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/postgres_0.2.0_late.sql"), 4).await;
+    upgrade_under_load("postgres_0.2.0_late", 4).await;
 }
 
 #[tokio::test]
 async fn the_fence_of_version_5_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/postgres_0.3.0.sql"), 5).await;
+    upgrade_under_load("postgres_0.3.0", 5).await;
 }
 
 #[tokio::test]
 async fn the_fence_of_version_6_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/postgres_0.4.0.sql"), 6).await;
+    upgrade_under_load("postgres_0.4.0", 6).await;
 }
 
 #[tokio::test]
 async fn the_fence_of_version_7_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/postgres_0.5.0.sql"), 7).await;
+    upgrade_under_load("postgres_0.5.0", 7).await;
 }
 
 #[tokio::test]
 async fn the_fence_of_version_8_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/postgres_0.6.0.sql"), 8).await;
+    upgrade_under_load("postgres_0.6.0", 8).await;
 }
 
 #[tokio::test]

@@ -5,26 +5,27 @@ use std::process::{Command, Stdio};
 use lockd_testbed::process::Process;
 
 use super::installing::bare_bed;
+use crate::common::released::captured;
 use crate::common::{
     Fixture, GatewayConfig, PATIENCE, attempt, connect, refused, start_gateway, under,
 };
 use crate::postgres::schema::{installed, run};
 
 /// The install script of 0.11.0, whose fence is the oldest that a gateway serves on.
-pub(super) const OLDEST_SERVED: &str = include_str!("../released/postgres_0.11.0.sql");
+pub(super) const OLDEST_SERVED: &str = "postgres_0.11.0";
 
 /// The install script of 0.10.0.
-pub(super) const REVISION_9: &str = include_str!("../released/postgres_0.10.0.sql");
+pub(super) const REVISION_9: &str = "postgres_0.10.0";
 
 /// The install scripts of the releases, oldest first.
 pub(super) const RELEASED: [&str; 9] = [
-    include_str!("../released/postgres_0.1.0.sql"),
-    include_str!("../released/postgres_0.2.0.sql"),
-    include_str!("../released/postgres_0.2.0_late.sql"),
-    include_str!("../released/postgres_0.3.0.sql"),
-    include_str!("../released/postgres_0.4.0.sql"),
-    include_str!("../released/postgres_0.5.0.sql"),
-    include_str!("../released/postgres_0.6.0.sql"),
+    "postgres_0.1.0",
+    "postgres_0.2.0",
+    "postgres_0.2.0_late",
+    "postgres_0.3.0",
+    "postgres_0.4.0",
+    "postgres_0.5.0",
+    "postgres_0.6.0",
     REVISION_9,
     OLDEST_SERVED,
 ];
@@ -46,7 +47,7 @@ pub(super) async fn install_released(bed: &Fixture, script: &str) -> GatewayConf
 async fn no_gateway_serves_on_a_fence_before_0_11_0_and_the_error_names_the_way() {
     let bed = bare_bed().await;
     for (number, script) in RELEASED[..RELEASED.len() - 1].iter().enumerate() {
-        let with_rules = install_released(&bed, script).await;
+        let with_rules = install_released(&bed, captured(script)).await;
         let mut serve = Command::new(env!("CARGO_BIN_EXE_gateway"));
         serve
             .args(["serve", "--config"])
@@ -85,7 +86,7 @@ async fn no_gateway_serves_on_a_fence_before_0_11_0_and_the_error_names_the_way(
 #[tokio::test]
 async fn a_gateway_serves_on_the_fence_of_0_11_0() {
     let bed = bare_bed().await;
-    let settings = install_released(&bed, OLDEST_SERVED).await;
+    let settings = install_released(&bed, captured(OLDEST_SERVED)).await;
     let gateway = start_gateway(&settings.write(&bed.dir));
     let old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     run(&old, WRITE).await;
@@ -111,8 +112,8 @@ async fn an_upgrade_drops_the_functions_that_a_new_fence_lacks() {
     let of_new_fence = bed.sql(functions).await;
     bed.uninstall_fence().await;
     // An upgrade to 0.11.0 leaves functions that a first installation of that release lacks.
-    bed.sql(REVISION_9).await;
-    bed.sql(OLDEST_SERVED).await;
+    bed.sql(captured(REVISION_9)).await;
+    bed.sql(captured(OLDEST_SERVED)).await;
     bed.sql("select fence.unguard('public.orders'), fence.unguard('public.stock')")
         .await;
     installed(&bed, "").await;

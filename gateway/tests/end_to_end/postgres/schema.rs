@@ -7,7 +7,7 @@ mod restores;
 
 use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
-use gateway::config::{PostgresConfig};
+use gateway::config::PostgresConfig;
 use gateway::net::upstream::InstallError;
 use gateway::telemetry::findings::{Finding, Severity};
 use tokio_postgres::Client;
@@ -26,7 +26,11 @@ pub(crate) fn settings_with(bed: &Fixture, rules: &str) -> GatewayConfig {
 }
 
 pub(crate) fn parsed(bed: &Fixture, settings: &GatewayConfig) -> PostgresConfig {
-    bed.parse(settings).upstream.get::<PostgresConfig>().unwrap().clone()
+    bed.parse(settings)
+        .upstream
+        .get::<PostgresConfig>()
+        .unwrap()
+        .clone()
 }
 
 /// Returns the section `[postgres]` with these guard rules in place of the test's own.

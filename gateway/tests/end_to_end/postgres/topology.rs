@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use gateway::config::PostgresConfig;
 use gateway::backend::postgres::install::install;
+use gateway::config::PostgresConfig;
 use gateway::config::{Config, FenceMode};
 use lockd::dev::DevCell;
 use lockd_testbed::Server;

@@ -50,10 +50,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use gateway::kinds::KINDS;
-use gateway::config::PostgresConfig;
 use gateway::backend::postgres::install;
-use gateway::config::{Config};
+use gateway::config::Config;
+use gateway::config::PostgresConfig;
+use gateway::kinds::KINDS;
 use lockd_testbed::{Server, postgres};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use gateway::kinds::AnySection;
 use gateway::backend::{mysql, postgres};
+use gateway::kinds::AnySection;
 use gateway::telemetry::findings::{Finding, Severity};
 
 use crate::common::{Fixture, run_gateway};
@@ -14,7 +14,9 @@ impl Fixture {
     pub(crate) async fn install_fence(&self) {
         let admin = self.admin_url();
         let installed = match AnySection::of(&self.config().upstream) {
-            AnySection::Postgres(it) => Box::pin(postgres::install::install(it, Some(&admin))).await,
+            AnySection::Postgres(it) => {
+                Box::pin(postgres::install::install(it, Some(&admin))).await
+            }
             AnySection::Mysql(it) => Box::pin(mysql::install::install(it, Some(&admin))).await,
             _ => panic!("not an SQL server"),
         };

@@ -16,7 +16,9 @@ pub(crate) async fn channel_binding(postgres: &PostgresConfig, own: &TlsFiles) -
     if postgres.pooler.as_ref().map_or(postgres.tls, |it| it.tls) < UpstreamTls::Require {
         return None;
     }
-    let primary = topology::locate(&Upstream::new(postgres.clone())).await.ok()?;
+    let primary = topology::locate(&Upstream::new(postgres.clone()))
+        .await
+        .ok()?;
     let (own, _) = credentials::identity(own).ok()?;
     let target = upstream::for_clients(primary.get()?).ok()?;
     let mut server = upstream::dial(&target).await.ok()?;

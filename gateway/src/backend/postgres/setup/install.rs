@@ -137,9 +137,16 @@ async fn connect_by_url(config: &PostgresConfig, url: &str) -> Result<Client, In
     let error = match primary::connect(&encrypted, &driver_config).await {
         Ok(client) => return Ok(client),
         // The usual advice, to change the configuration, would not help.
-        Err(CallError::Dial(DialError::NoTls { server, address, .. })) if config.tls < UpstreamTls::Require => {
+        Err(CallError::Dial(DialError::NoTls {
+            server, address, ..
+        })) if config.tls < UpstreamTls::Require => {
             let advice = ", which the administrator's sslmode requires";
-DialError::NoTls { server, address, advice }.into()
+            DialError::NoTls {
+                server,
+                address,
+                advice,
+            }
+            .into()
         }
         Err(error) => error.of_login_at(&config.endpoints()),
     };

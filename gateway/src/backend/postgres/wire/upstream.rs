@@ -165,9 +165,10 @@ async fn negotiate(target: &Target, asks_for_tls: bool) -> Result<Stream, DialEr
             "it takes no connection now; see its log",
         ))),
         _ => Err(DialError::NoTls {
-server: "PostgreSQL",
-address: target.address(),
-advice: NO_TLS_ADVICE }),
+            server: "PostgreSQL",
+            address: target.address(),
+            advice: NO_TLS_ADVICE,
+        }),
     }
 }
 

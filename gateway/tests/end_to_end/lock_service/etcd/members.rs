@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use gateway::kinds::KINDS;
 use gateway::config::{Config, LockService};
+use gateway::kinds::KINDS;
 use gateway::lock_service::{Cell as _, EtcdCell};
 use lockd_protocol::types::{LockName, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -9,6 +9,7 @@ use super::{
     BEGIN_ERA, LOCK, begin, commit, count, gateway, gateway_with, present, settings, unfenced,
     unguarded, write,
 };
+use crate::common::released::captured;
 use crate::common::{Bed, connect, refused, ticket, try_connect, until, with_startup_tickets};
 use crate::monitoring::{get, metric};
 use crate::postgres::routes::{gateway_with_metrics, section};
@@ -133,7 +134,7 @@ async fn clients_are_served_after_a_restart_that_locks_the_gateway_out() {
 async fn a_prepared_presentation_is_pinned_once_the_fence_is_upgraded() {
     let bed = unfenced().await;
     let admin = bed.admin().await;
-    let released = include_str!("../../released/postgres_0.3.0.sql");
+    let released = captured("postgres_0.3.0");
     run(&admin, released).await;
     run(&admin, BEGIN_ERA).await;
     let gateway = gateway(&bed, None).await;

@@ -11,6 +11,7 @@ use tokio_postgres::Client;
 
 use super::{BEGIN_ERA, LOCK, commit, count, gateway, gateway_with, unfenced, unguarded, write};
 use crate::common::raw::query;
+use crate::common::released::captured;
 use crate::common::{
     Bed, Running, connect, granting, in_time, login, ticket, try_connect, until,
     with_startup_tickets,
@@ -92,7 +93,7 @@ async fn nobody_is_admitted_to_a_replaced_fence_beside_the_earlier_ones_connecti
             "truncate" => run(&admin, "truncate fence.session").await,
             _ => {
                 run(&admin, "drop schema fence, fence_api cascade").await;
-                run(&admin, OLDEST_SERVED).await;
+                run(&admin, captured(OLDEST_SERVED)).await;
                 run(&admin, "select fence.unguard('public.orders')").await;
                 // Another gateway begins the era, so that this one is not asked to.
                 run(&admin, BEGIN_ERA).await;
@@ -138,7 +139,7 @@ async fn a_reloaded_gateway_still_knows_its_fenced_connections() {
 async fn an_upgrade_a_rewrite_or_a_timeout_ends_no_login() {
     let mut bed = unfenced().await;
     let admin = bed.admin().await;
-    run(&admin, OLDEST_SERVED).await;
+    run(&admin, captured(OLDEST_SERVED)).await;
     bed.cell = granting(&[LOCK], 100);
     let bed = unguarded(bed).await;
     let gateway = gateway(&bed, None).await;
