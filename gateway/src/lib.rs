@@ -34,7 +34,7 @@
 //!
 //! [`fence`] is the decision core, without I/O: start there. [`backend::store`] is the smallest
 //! complete backend. [`backend::postgres`] is the main one: its `sql/fence.sql` is the fence in the
-//! database, and the relay around it knows as little of the protocol as it can.
+//! database, and its relay follows each transaction to pin the tickets before any work.
 //!
 //! Each module imports only from those after it: [`cli`], [`process`], [`backend`], `admission`,
 //! [`telemetry`], [`lock_service`], [`net`], [`config`], [`rules`], [`limits`].

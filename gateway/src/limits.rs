@@ -131,7 +131,8 @@ pub const RELAY_BUFFER_BYTES: usize = 44 * 1024;
 /// Bytes buffered per direction of a Redis connection until it has needed more at once.
 pub const FIRST_BUFFER_BYTES: usize = 1024;
 
-/// How much of a statement's text is inspected, bytes. A longer statement cannot present a ticket.
+/// Bytes at the start of a statement that are always inspected. A ticket must begin within them.
+/// PostgreSQL's relay then reads the rest too, if a ticket or pin depends on it.
 pub const STATEMENT_LOOK_BYTES: usize = 42 * 1024;
 
 /// How long one admission waits for writers in flight before it ends them.

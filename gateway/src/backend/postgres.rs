@@ -1,8 +1,9 @@
-//! PostgreSQL behind the gateway, with the row fence and the transaction fence.
+//! PostgreSQL behind the gateway, with its fence.
 //!
-//! A session's bytes are relayed unchanged, one upstream connection per client connection. The
-//! gateway watches only for a ticket being presented, and admits it over its own connections. A
-//! paused or killed gateway can do no harm, because the database enforces the rest.
+//! Each client connection has one connection to the server. The gateway admits a ticket over its
+//! own connections, and the relay replaces it in the client's statement by a pass. The relay also
+//! adds statements of its own, and may answer a holder's `BEGIN` itself. A paused or killed gateway
+//! can do no harm, because the database enforces the rest.
 //!
 //! # Passes
 //!

@@ -34,8 +34,8 @@ pub(crate) struct Buffer {
     is_rationed: bool,
     /// The length of the message that waits for that allocation, or zero.
     wanted: usize,
-    /// The number of approved bytes that precede those held back by [`Buffer::hold`].
-    before_held: Option<usize>,
+    /// The number of approved bytes that precede those withheld by [`Buffer::withhold`].
+    before_withheld: Option<usize>,
 }
 
 impl Buffer {
@@ -53,7 +53,7 @@ impl Buffer {
             pieces: VecDeque::new(),
             is_rationed: false,
             wanted: 0,
-            before_held: None,
+            before_withheld: None,
         }
     }
 
@@ -67,7 +67,7 @@ impl Buffer {
     }
 
     /// Builds a buffer that contains `bytes`, with a larger capacity if they need it.
-    pub(crate) fn holding(bytes: &[u8], capacity: usize) -> Buffer {
+    pub(crate) fn containing(bytes: &[u8], capacity: usize) -> Buffer {
         let mut buffer = Buffer::new(capacity.max(bytes.len()));
         buffer.push(bytes);
         buffer
@@ -85,24 +85,24 @@ impl Buffer {
             None if self.ahead.is_empty() => self.filled().get(..self.cleared).unwrap_or_default(),
             None => &self.ahead[..],
         };
-        let before_held = self.before_held.and_then(|count| approved.get(..count));
-        before_held.unwrap_or(approved)
+        let before_withheld = self.before_withheld.and_then(|count| approved.get(..count));
+        before_withheld.unwrap_or(approved)
     }
 
     /// Keeps the bytes that are approved or inserted from now on from being written, until
     /// [`Buffer::release`]. No approved bytes may still have to arrive.
-    pub(crate) fn hold(&mut self) {
+    pub(crate) fn withhold(&mut self) {
         let pieces: usize = self.pieces.iter().map(Bytes::len).sum();
-        self.before_held
+        self.before_withheld
             .get_or_insert(pieces + self.ahead.len() + self.cleared);
     }
 
     pub(crate) fn release(&mut self) {
-        self.before_held = None;
+        self.before_withheld = None;
     }
 
-    pub(crate) fn is_holding(&self) -> bool {
-        self.before_held.is_some()
+    pub(crate) fn is_withholding(&self) -> bool {
+        self.before_withheld.is_some()
     }
 
     /// Whether all bytes that were approved for writing have been written.
@@ -112,8 +112,8 @@ impl Buffer {
 
     /// Records that `count` of the bytes approved for writing were written.
     pub(crate) fn sent(&mut self, count: usize) {
-        if let Some(before_held) = &mut self.before_held {
-            *before_held = before_held.saturating_sub(count);
+        if let Some(before_withheld) = &mut self.before_withheld {
+            *before_withheld = before_withheld.saturating_sub(count);
         }
         if let Some(piece) = self.pieces.front_mut() {
             piece.advance(count.min(piece.len()));

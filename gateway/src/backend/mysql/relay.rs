@@ -225,8 +225,8 @@ impl Relay {
     /// that the two sides have sent since.
     pub(super) fn new(options: Options, status: u16, up: &[u8], down: &[u8]) -> Relay {
         Relay {
-            up: Buffer::holding(up, RELAY_BUFFER_BYTES),
-            down: Buffer::holding(down, RELAY_BUFFER_BYTES),
+            up: Buffer::containing(up, RELAY_BUFFER_BYTES),
+            down: Buffer::containing(down, RELAY_BUFFER_BYTES),
             lifetime: Lifetime::new(&options, status),
             options,
             phase: Phase::Relaying,

@@ -118,7 +118,7 @@ impl Framing {
             self.rest -= count;
             buffer.sent(count);
         }
-        let is_passing = buffer.is_passing() && !buffer.is_holding();
+        let is_passing = buffer.is_passing() && !buffer.is_withholding();
         assert_eq!(self.rest > 0, is_passing, "a length is wrong");
         has_bytes
     }

@@ -67,7 +67,7 @@ pub(super) struct Relay {
     pub(super) down: Buffer,
     options: Options,
     phase: Phase,
-    held: Held,
+    outcomes: Outcomes,
     expected: Expected,
     statements: Names,
     portals: Names,
@@ -178,7 +178,7 @@ pub(super) enum Event {
 
 /// The results that the relay has collected for the client's next message.
 #[derive(Debug, Default)]
-struct Held {
+struct Outcomes {
     admission: Admission,
     is_cancelled: bool,
     /// The refusal of a large message that has got no memory.
@@ -208,11 +208,11 @@ impl Relay {
     /// Creates a relay with the bytes that the two sides have sent since the login.
     pub(super) fn new(options: Options, quoting: Quoting, up: &[u8], down: &[u8]) -> Relay {
         Relay {
-            up: Buffer::holding(up, RELAY_BUFFER_BYTES),
-            down: Buffer::holding(down, RELAY_BUFFER_BYTES),
+            up: Buffer::containing(up, RELAY_BUFFER_BYTES),
+            down: Buffer::containing(down, RELAY_BUFFER_BYTES),
             options,
             phase: Phase::Relaying,
-            held: Held::default(),
+            outcomes: Outcomes::default(),
             expected: Expected::default(),
             statements: Names::default(),
             portals: Names::default(),
@@ -270,10 +270,12 @@ impl Relay {
             return;
         }
         match answer {
-            Answer::Recalled(None) => self.held.admission = Admission::NotRemembered,
-            Answer::Recalled(Some(passes)) => self.held.admission = Admission::Remembered(passes),
+            Answer::Recalled(None) => self.outcomes.admission = Admission::NotRemembered,
+            Answer::Recalled(Some(passes)) => {
+                self.outcomes.admission = Admission::Remembered(passes)
+            }
             Answer::Admitted(passes, refusal) => {
-                self.held.admission = Admission::Done(passes, refusal);
+                self.outcomes.admission = Admission::Done(passes, refusal);
             }
             Answer::Checked => {
                 if let Some(read_only) = &mut self.read_only {
@@ -287,12 +289,12 @@ impl Relay {
     /// Cancels the message that waits in [`Phase::Asking`], as the server would cancel a statement.
     /// The request still needs its answer, in which an admission may list no passes.
     pub(super) fn cancel(&mut self) {
-        self.held.is_cancelled = matches!(self.phase, Phase::Asking(_));
+        self.outcomes.is_cancelled = matches!(self.phase, Phase::Asking(_));
     }
 
     /// Refuses the message for which [`Relay::up`] wants more room.
     pub(super) fn refuse_large_message(&mut self, refusal: Refusal) {
-        self.held.shortage = Some(refusal);
+        self.outcomes.shortage = Some(refusal);
     }
 
     /// Records that the approved bytes may reach the server. Call this before each write.

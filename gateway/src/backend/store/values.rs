@@ -61,7 +61,7 @@ impl Values {
             if length > VALUE_BYTES_MAX {
                 return Err(too_large());
             }
-            if length > HTTP_BUFFER_BYTES && share.held() == 0 {
+            if length > HTTP_BUFFER_BYTES && share.granted() == 0 {
                 // A chunked body announces no length.
                 let size = if announced > 0 {
                     length
@@ -79,7 +79,7 @@ impl Values {
             value.extend_from_slice(&piece);
             match next_piece(&mut body, &mut share, value.len(), deadline).await? {
                 Some(next) => piece = next,
-                None if share.held() == 0 => return Ok(value.into()),
+                None if share.granted() == 0 => return Ok(value.into()),
                 None => return Ok(owned(value, Arc::new(Mutex::new(share)))),
             }
         }
@@ -94,7 +94,9 @@ impl Values {
         loop {
             match get().await? {
                 Some(value) if value.len() <= HTTP_BUFFER_BYTES => return Ok(Some(value)),
-                Some(value) if share.held() > 0 || share.try_grow_to(Claim::whole(value.len())) => {
+                Some(value)
+                    if share.granted() > 0 || share.try_grow_to(Claim::whole(value.len())) =>
+                {
                     share.shrink_to(value.len());
                     let share = Arc::new(Mutex::new(share));
                     *lock(&self.unsent) = Arc::downgrade(&share);
@@ -171,7 +173,7 @@ fn poll_stall(
     transferred: u64,
 ) -> Poll<Result<(), Shortage>> {
     let need = Need {
-        claim: Claim::whole(share.held()),
+        claim: Claim::whole(share.granted()),
         awaits_client: true,
         is_held: false,
         transferred,

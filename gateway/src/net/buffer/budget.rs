@@ -126,7 +126,7 @@ impl Share {
     }
 
     /// Returns the number of bytes that the session may use.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn granted(&self) -> usize {
         self.held
     }
 

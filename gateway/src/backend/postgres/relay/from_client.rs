@@ -9,7 +9,7 @@ use super::pinning::UNREADABLE;
 use super::prepared::Prepared;
 use super::presenting::Admission;
 use super::transaction::{Status, Step};
-use super::{Event, Held, Phase, Quoting, Relay, Wait};
+use super::{Event, Outcomes, Phase, Quoting, Relay, Wait};
 use crate::backend::postgres::wire::messages::frontend::{
     BIND, CLOSE, COPY_DATA, COPY_DONE, COPY_FAIL, DESCRIBE, EXECUTE, FLUSH, FUNCTION_CALL, PARSE,
     QUERY, SYNC, TERMINATE,
@@ -38,21 +38,21 @@ impl Relay {
         if is_full && self.expected.mode() != Mode::Copying {
             self.await_answers()?;
         }
-        if self.hold_opening(header)? {
-            self.held = Held::default();
+        if self.answer_opening(header)? {
+            self.outcomes = Outcomes::default();
             return Ok(());
         }
         self.send_opening_before(header);
-        self.hold_unit();
+        self.withhold_unit();
         match header.kind {
             QUERY | FUNCTION_CALL | PARSE | BIND | DESCRIBE | EXECUTE | CLOSE => {
                 match self.expected.mode() {
                     Mode::Skipping => self.up.discard(header.total as u64),
                     _ => self.request(header)?,
                 }
-                // `hold_opening` asks for the admission of a Bind while its Parse still waits.
-                if header.kind != PARSE || matches!(self.held.admission, Admission::NotAsked) {
-                    self.held = Held::default();
+                // `answer_opening` asks for the admission of a Bind while its Parse still waits.
+                if header.kind != PARSE || matches!(self.outcomes.admission, Admission::NotAsked) {
+                    self.outcomes = Outcomes::default();
                 }
             }
             SYNC => self.sync(header)?,
@@ -185,7 +185,7 @@ impl Relay {
             return self.refuse_session(Refusal::SESSION_TICKET);
         }
         // A refused Query opens no transaction, so later work would run without its tickets.
-        if let Some(refusal) = &self.held.shortage
+        if let Some(refusal) = &self.outcomes.shortage
             && header.kind == QUERY
             && (message.may_present() || objection.is_some())
         {
@@ -198,7 +198,9 @@ impl Relay {
             return Err(Wait::Server);
         }
         let denial = match objection {
-            _ if self.held.shortage.is_some() => self.held.shortage.clone().map(Denial::Fence),
+            _ if self.outcomes.shortage.is_some() => {
+                self.outcomes.shortage.clone().map(Denial::Fence)
+            }
             Some(Objection::Ambiguous) => Some(UNREADABLE),
             Some(_) => Some(Denial::MISPLACED),
             None => self
@@ -231,7 +233,7 @@ impl Relay {
                 || message.may_present()
                 || objection == Some(Objection::Misplaced)
         };
-        let fits = header.total <= HOLDER_MESSAGE_BYTES_MAX && self.held.shortage.is_none();
+        let fits = header.total <= HOLDER_MESSAGE_BYTES_MAX && self.outcomes.shortage.is_none();
         if is_long && fits && matters() {
             self.up.reserve(header.total);
             return self.look_at(header, self.up.rest(), header.total);
@@ -240,7 +242,7 @@ impl Relay {
     }
 
     /// Whether the relay treats a request differently in a transaction with tickets, even if their
-    /// pin is held. An error in an earlier unit may have skipped a `BEGIN` or a `COMMIT`, so the
+    /// pin is taken. An error in an earlier unit may have skipped a `BEGIN` or a `COMMIT`, so the
     /// forecast cannot tell whether the request runs in such a transaction.
     fn depends_on_tickets(&self, message: &Message) -> bool {
         let state = self.expected.forecast();
@@ -287,7 +289,7 @@ impl Relay {
                 return Some(Denial::TwoPhase);
             }
         }
-        if self.held.is_cancelled && message.tickets().is_empty() && !message.may_present() {
+        if self.outcomes.is_cancelled && message.tickets().is_empty() && !message.may_present() {
             return Some(Denial::Cancelled);
         }
         self.cannot_pin(message)

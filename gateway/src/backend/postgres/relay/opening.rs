@@ -1,6 +1,6 @@
-//! Holds back the *opening* of a holder's transaction: a plain `BEGIN`, and a newly admitted ticket
-//! directly behind it. The gateway answers both itself, and sends them in front of the client's
-//! next message, so that all three share one round trip.
+//! Answers the *opening* of a holder's transaction: a plain `BEGIN`, and a newly admitted ticket
+//! directly behind it. The gateway sends both in front of the client's next message, so that all
+//! three share one round trip.
 //!
 //! ```text
 //! the client sends          the server gets
@@ -11,9 +11,9 @@
 //!
 //! - No Sync separates the opening from that message, so the server skips the message's unit if
 //!   the opening fails. The work in later units waits for the opening's answer, and so does a Query
-//!   that could overtake the opening (see `order`). Behind a pooler, nothing is held.
+//!   that could overtake the opening (see `order`). Behind a pooler, there is no opening.
 //! - Such a failure ends the session. So does a successor that finds a transaction with its pin.
-//! - A remembered pass is not held. Only the pin checks it, and a client may present a ticket
+//! - A remembered pass joins no opening. Only the pin checks it, and a client may present a ticket
 //!   merely to have it checked.
 //! - The server gets a Flush in place of the `BEGIN`, which stops its `idle_session_timeout`. If
 //!   the client pauses, the opening is sent alone, so that the timeouts for transactions apply.
@@ -50,9 +50,9 @@ enum Unnamed {
 }
 
 impl Relay {
-    /// Answers the client's next unit and holds it back, if it belongs to an opening. Returns
+    /// Answers the client's next unit and keeps it, if it belongs to an opening. Returns
     /// whether it does.
-    pub(super) fn hold_opening(&mut self, header: Header) -> Result<bool, Wait> {
+    pub(super) fn answer_opening(&mut self, header: Header) -> Result<bool, Wait> {
         let may_answer = self.is_holder
             && self.is_idle()
             && self.server_error == ServerError::None
@@ -61,8 +61,8 @@ impl Relay {
             // A read-only session needs messages of the gateway in front of each transaction.
             && self.read_only.is_none();
         match &self.opening {
-            None if may_answer && self.is_outside() => Ok(self.hold_begin().is_some()),
-            Some(Opening { passes: None, .. }) if may_answer => self.hold_ticket(header),
+            None if may_answer && self.is_outside() => Ok(self.answer_begin().is_some()),
+            Some(Opening { passes: None, .. }) if may_answer => self.answer_ticket(header),
             _ => Ok(false),
         }
     }
@@ -110,7 +110,7 @@ impl Relay {
         }
     }
 
-    fn hold_begin(&mut self) -> Option<()> {
+    fn answer_begin(&mut self) -> Option<()> {
         let unit = LoneUnit::read(self.up.rest()).filter(|it| it.parameters == 0)?;
         let (text, unnamed) = match unit.source {
             Source::Query(text) => (text, Unnamed::Nothing),
@@ -133,21 +133,21 @@ impl Relay {
         Some(())
     }
 
-    /// Has the ticket of a lone `set_config` admitted. If the ticket is not held, the result of
+    /// Has the ticket of a lone `set_config` admitted. If it joins no opening, the result of
     /// the admission stays for its Query or Bind.
-    fn hold_ticket(&mut self, header: Header) -> Result<bool, Wait> {
+    fn answer_ticket(&mut self, header: Header) -> Result<bool, Wait> {
         let Some((statement, presented)) = self.lone_presentation(header) else {
             return Ok(false);
         };
         self.admit_tickets(&[presented])?;
         let (Admission::Done(passes, None), Some(unit), Some(opening)) = (
-            &self.held.admission,
+            &self.outcomes.admission,
             LoneUnit::read(self.up.rest()),
             &mut self.opening,
         ) else {
             return Ok(false);
         };
-        let is_accepted = |it: &&Passes| !it.text.is_empty() && !self.held.is_cancelled;
+        let is_accepted = |it: &&Passes| !it.text.is_empty() && !self.outcomes.is_cancelled;
         let Some(passes) = passes.first().filter(is_accepted) else {
             return Ok(false);
         };

@@ -48,10 +48,10 @@
 //! SET TRANSACTION ..                                         due: no snapshot yet
 //! SAVEPOINT s                                                due
 //! SET LOCAL fence.ticket = b   SET LOCAL fence.counts_1      due
-//! UPDATE ..                    SELECT pin(setting), pin(a)   held for b and a
+//! UPDATE ..                    SELECT pin(setting), pin(a)   taken for b and a
 //! ROLLBACK TO s                                              due: the server has unlocked both
-//! UPDATE ..                    SELECT pin(setting), pin(a)   held for a: the setting is a again
-//! SELECT set_config(.., c)     (WHERE pin(c), behind)        held for a and c
+//! UPDATE ..                    SELECT pin(setting), pin(a)   taken for a: the setting is a again
+//! SELECT set_config(.., c)     (WHERE pin(c), behind)        taken for a and c
 //! COMMIT
 //! ```
 
@@ -111,7 +111,7 @@ impl Relay {
 
     /// Whether statements that present no ticket can make a pin necessary in this state.
     pub(super) fn may_need_pin(&self, state: Transaction) -> bool {
-        let is_loose = state.pin != Pin::Held || state.savepoints == Savepoints::BeforePin;
+        let is_loose = state.pin != Pin::Taken || state.savepoints == Savepoints::BeforePin;
         (state.has_tickets && is_loose) || self.pins_session()
     }
 
@@ -244,7 +244,7 @@ impl Relay {
     }
 
     fn is_pin_due(&self, state: Transaction) -> bool {
-        state.pin != Pin::Held && self.is_fenced(state)
+        state.pin != Pin::Taken && self.is_fenced(state)
     }
 
     pub(super) fn pins_session(&self) -> bool {

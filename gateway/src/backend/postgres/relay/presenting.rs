@@ -45,9 +45,9 @@ impl Relay {
     }
 
     pub(super) fn admit_tickets(&mut self, tickets: &[Presented]) -> Result<(), Wait> {
-        match (&self.held.admission, tickets) {
+        match (&self.outcomes.admission, tickets) {
             (Admission::Remembered(_) | Admission::Done(..), _) | (_, []) => return Ok(()),
-            _ if self.held.is_cancelled => return Ok(()),
+            _ if self.outcomes.is_cancelled => return Ok(()),
             // The pin in the same statement checks remembered passes.
             (Admission::NotAsked, [only]) if only.is_in_select => {
                 return Err(Wait::Fence(Request::Recall(only.text.clone())));
@@ -56,7 +56,7 @@ impl Relay {
         }
         // The admission might wait for this session's own earlier work, or end it.
         self.await_mark(Mark::Slow)?;
-        if self.up.is_holding() {
+        if self.up.is_withholding() {
             // The Flush below must be sent before the admission, during which no bytes move. So
             // wait until the buffer no longer holds a unit back.
             return Err(Wait::Server);
@@ -232,8 +232,8 @@ impl Relay {
 
     /// Returns the passes of a message's first presentations, and the denial of the next one.
     fn take_admission(&mut self) -> (Vec<Passes>, Option<Denial>) {
-        match std::mem::take(&mut self.held.admission) {
-            _ if self.held.is_cancelled => (Vec::new(), Some(Denial::Cancelled)),
+        match std::mem::take(&mut self.outcomes.admission) {
+            _ if self.outcomes.is_cancelled => (Vec::new(), Some(Denial::Cancelled)),
             Admission::Remembered(passes) => (vec![passes], None),
             Admission::Done(passes, refusal) => (passes, refusal.map(Denial::Fence)),
             Admission::NotAsked | Admission::NotRemembered => (Vec::new(), None),

@@ -39,7 +39,7 @@ pub(crate) struct Shell {
     legs: Legs,
     relay: Relay,
     session: Session,
-    hold: InputHold,
+    input_hold: InputHold,
     /// The memory for a message that is read whole.
     share: Share,
     cancel_key: Vec<u8>,
@@ -47,7 +47,7 @@ pub(crate) struct Shell {
     cancels: Watch<Position>,
     /// Receives cancel requests while the input is held, or waits for memory. No request to the
     /// fence begins meanwhile.
-    held: Option<Waiting>,
+    cancellable: Option<Waiting>,
     /// The tickets whose remembered passes the session has used since it was last at rest.
     recalled: Vec<String>,
     /// Whether the timer of [`Relay::is_pausing`] runs.
@@ -85,13 +85,13 @@ impl Shell {
         relay.up.ration();
         Shell {
             legs: Legs::new(client, server).tolerating_closed_window(),
-            hold: InputHold::default(),
+            input_hold: InputHold::default(),
             share: session.gateway.share(),
             relay,
             session,
             cancels: Watch::new(&authenticated.cancel_key),
             cancel_key: authenticated.cancel_key,
-            held: None,
+            cancellable: None,
             recalled: Vec::new(),
             is_pausing: false,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -212,13 +212,13 @@ impl Shell {
     fn settles_room(&mut self, cx: &mut Context<'_>, wanted: usize) -> Result<bool, End> {
         let is_in_transaction = self.relay.keeps_backend();
         let Relay { up, down, .. } = &mut self.relay;
-        if !up.exceeds_capacity() && self.share.held() > 0 {
+        if !up.exceeds_capacity() && self.share.granted() > 0 {
             self.share.shrink_to(0);
         }
         let need = Need {
             claim: Claim {
                 is_in_transaction,
-                ..Claim::whole(wanted.max(self.share.held()))
+                ..Claim::whole(wanted.max(self.share.granted()))
             },
             is_held: self.legs.holds_input,
             awaits_client: up.is_enlarged() && up.has_room() || !down.all_sent(),
@@ -253,7 +253,7 @@ impl Shell {
     fn holds_input(&mut self, cx: &mut Context<'_>, awaits_room: bool) -> Result<bool, End> {
         let has_input = !self.relay.up.all_sent() || self.legs.has_unflushed_input();
         let is_held = self
-            .hold
+            .input_hold
             .holds_input(cx, &mut self.session, &mut self.legs, has_input);
         if self.is_cancelled(cx, is_held == Ok(true) || awaits_room) {
             let peer = self.session.client.who().peer;
@@ -271,10 +271,10 @@ impl Shell {
     /// Returns whether a cancel request has arrived during the hold, even if that has just ended.
     fn is_cancelled(&mut self, cx: &mut Context<'_>, is_held: bool) -> bool {
         if !is_held {
-            return self.held.take().is_some_and(Waiting::finish);
+            return self.cancellable.take().is_some_and(Waiting::finish);
         }
         let register = || Waiting::new(&self.cancel_key, Cause::Hold);
-        self.held
+        self.cancellable
             .get_or_insert_with(register)
             .poll_cancelled(cx)
             .is_ready()

@@ -56,7 +56,7 @@ pub(super) enum Savepoints {
 pub(super) enum Pin {
     #[default]
     Never,
-    Held,
+    Taken,
     /// The transaction has taken a pin, but may have lost it or changed its tickets.
     Outdated,
 }
@@ -129,7 +129,7 @@ impl Transaction {
             }
             Step::PinnedTicket | Step::Pin => {
                 self.has_tickets |= step == Step::PinnedTicket;
-                (self.pin, self.progress) = (Pin::Held, Progress::Snapshot);
+                (self.pin, self.progress) = (Pin::Taken, Progress::Snapshot);
                 if self.savepoints != Savepoints::None {
                     self.savepoints = Savepoints::BeforePin;
                 }
@@ -187,7 +187,7 @@ impl Transaction {
     }
 
     fn outdate_pin(&mut self) {
-        if self.pin == Pin::Held {
+        if self.pin == Pin::Taken {
             self.pin = Pin::Outdated;
         }
     }

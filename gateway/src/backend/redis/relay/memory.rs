@@ -61,7 +61,7 @@ impl Relay {
     /// Lets the command that is being read grow to `bytes`, or refuses it.
     pub(super) async fn await_room(&mut self, bytes: usize) -> Result<(), End> {
         self.count_with_command(bytes);
-        while self.memory.share.held() < self.claim(false).bytes {
+        while self.memory.share.granted() < self.claim(false).bytes {
             if let Err(shortage) = self.move_towards(Event::Room).await? {
                 self.from_client.resume(Reader::skip);
                 self.count_memory();
@@ -95,7 +95,7 @@ impl Relay {
                 Poll::Ready(Ok(()))
             }
             Poll::Ready(Err(shortage)) => Poll::Ready(Err(self.end_for(shortage))),
-            Poll::Pending if reads_ahead && need.claim.bytes <= self.memory.share.held() => {
+            Poll::Pending if reads_ahead && need.claim.bytes <= self.memory.share.granted() => {
                 let read = self.backlog.read(&mut self.legs.client, cx);
                 match read.map_err(End::ClientBroke)? {
                     true => Poll::Ready(Ok(())),

@@ -51,7 +51,7 @@ fn poll(share: &mut Share, need: Need) -> Poll<Result<(), Shortage>> {
 /// Asks for a claim, and returns whether the share has it.
 fn claims(share: &mut Share, claim: Claim) -> bool {
     let _ = poll(share, need(claim, false, 0));
-    share.held() == claim.bytes
+    share.granted() == claim.bytes
 }
 
 fn gets(share: &mut Share, mib: usize) -> bool {
@@ -131,8 +131,10 @@ async fn open_transactions_take_turns_in_their_reserve() {
 async fn sessions_that_grow_in_steps_all_finish_within_the_bound() {
     let (mut growing, mut rounds) = (Vec::from(shares::<30>()), 0);
     while !growing.is_empty() {
-        growing.retain_mut(|share| !gets(share, share.held() / MIB + 4) || share.held() < 32 * MIB);
-        assert!(growing.iter().map(Share::held).sum::<usize>() <= (96 + 32) * MIB);
+        growing.retain_mut(|share| {
+            !gets(share, share.granted() / MIB + 4) || share.granted() < 32 * MIB
+        });
+        assert!(growing.iter().map(Share::granted).sum::<usize>() <= (96 + 32) * MIB);
         rounds += 1;
         assert!(rounds <= 30 * 8, "the sessions wait for each other");
     }

@@ -11,7 +11,7 @@ use crate::backend::postgres::relay::conversations::model::{Level, Model, messag
 use crate::backend::postgres::relay::conversations::script::in_words;
 use crate::backend::postgres::relay::conversations::statements::tickets_in;
 use crate::backend::postgres::relay::conversations::{admit, passes};
-use crate::backend::postgres::relay::{Answer, Held, Phase, Quoting, Relay, Request, Route};
+use crate::backend::postgres::relay::{Answer, Outcomes, Phase, Quoting, Relay, Request, Route};
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::buffer::Buffer;
@@ -75,7 +75,7 @@ impl<'a> World<'a> {
             up: Buffer::lazy(RELAY_BUFFER_BYTES),
             down: Buffer::lazy(RELAY_BUFFER_BYTES),
             phase: Phase::Relaying,
-            held: Held::default(),
+            outcomes: Outcomes::default(),
             expected: self.relay.expected.clone(),
             statements: self.relay.statements.clone(),
             portals: self.relay.portals.clone(),
@@ -411,7 +411,7 @@ impl<'a> World<'a> {
 
     fn check_settled(&self, flight: &Flight, outcome: &Outcome) {
         let (relay, transaction) = (&self.relay, &self.server.transaction);
-        let is_empty = relay.up.filled().is_empty() && !relay.up.is_holding();
+        let is_empty = relay.up.filled().is_empty() && !relay.up.is_withholding();
         assert!(
             is_empty && relay.expected.oldest().is_none(),
             "the relay is stuck"
