@@ -44,11 +44,11 @@ pub mod worker;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::upstream::UpstreamChoice;
 use clap::ValueEnum as _;
 use clap::builder::ArgPredicate;
 use lockd_harness::names::Named as _;
 use lockd_harness::terminal::print_line;
-use lockd_harness::upstream::UpstreamChoice;
 
 use crate::oracle::Violation;
 use clients::Worker;

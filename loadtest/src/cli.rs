@@ -5,17 +5,19 @@ mod measuring;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use gateway::kinds::KINDS;
 use lockd_demo::command::{self, Role};
-use lockd_demo::story::DemoArgs;
 use lockd_testbed::process;
 
 use crate::chaos::ChaosArgs;
 use crate::compare::CompareArgs;
+use crate::demo::{Connection, DemoArgs};
 use crate::overhead::OverheadArgs;
 use crate::report::ReportArgs;
 use crate::run::{EXAMPLES, RunArgs};
 use crate::scale::ScaleArgs;
 use crate::trips::TripsArgs;
+use crate::upstream::Upstream;
 
 /// Puts load on lockd and its gateway, and checks their answers for safety violations.
 #[derive(Parser)]
@@ -83,8 +85,10 @@ pub fn main() -> ExitCode {
         return lockd::cli::main();
     }
     let result = match Arguments::parse().command {
-        Command::Demo(arguments) => command::show_demo(&arguments),
-        Command::Shared(role) => role.play(lockd::cli::exit_code),
+        Command::Demo(DemoArgs { upstream, json }) => {
+            command::show_demo::<Upstream>(&upstream, json)
+        }
+        Command::Shared(role) => role.play::<Connection>(KINDS, lockd::cli::exit_code),
         Command::Measured(role) => measuring::play(role),
         Command::Measure(measurement) => measuring::run(*measurement),
     };

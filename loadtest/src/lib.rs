@@ -10,6 +10,8 @@
 //! - [`trips`]: the round trips and syncs of a fenced transaction.
 //! - [`peer`]: the lock services to measure, with their servers and clients.
 //! - [`driver`]: the interface between a workload and a lock service.
+//! - [`upstream`]: a server with a guarded record, and a gateway in front of it.
+//! - [`target`]: a connection that writes to that record.
 //! - [`output`]: prints a result as text or JSON.
 //! - [`machine`]: CPU, memory and disk of the machine.
 //!
@@ -21,6 +23,7 @@ pub mod cli;
 mod clock;
 pub mod compare;
 mod connection;
+mod demo;
 pub mod driver;
 pub mod machine;
 pub mod oracle;
@@ -31,4 +34,6 @@ pub mod report;
 pub mod run;
 pub mod scale;
 mod table;
+pub mod target;
 pub mod trips;
+pub mod upstream;

@@ -14,10 +14,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::upstream::Starter;
 use clap::ValueEnum;
 use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_harness::names::Named as _;
-use lockd_harness::upstream::Starter;
 use lockd_testbed::cell::OwnCell;
 use lockd_testbed::fenced::GatewayConfig;
 use lockd_testbed::process::Process;

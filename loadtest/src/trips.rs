@@ -14,9 +14,9 @@ mod stage;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::target::ROWS;
 use clap::ValueEnum;
 use lockd_harness::names::Named as _;
-use lockd_harness::target::ROWS;
 use lockd_testbed::cell::OwnCell;
 
 use crate::machine::{self, CpuMeter, Machine};

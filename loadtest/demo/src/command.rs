@@ -4,16 +4,17 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use gateway::ServeError;
-use gateway::kinds::KINDS;
+use gateway::config::{Config, Kinds};
+use gateway::process::{ServeError, serve};
 use lockd_harness::keeper::{self, Kept, Timeouts};
 use lockd_harness::program::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
 use lockd_harness::terminal::print_line;
 use lockd_server::node;
 use lockd_testbed::process;
 
+use crate::stage::{Record, Stage};
 use crate::story::application::{self, ActorArgs};
-use crate::story::{self, DemoArgs, DemoError};
+use crate::story::{self, DemoError};
 
 /// The hidden subcommands, each of which runs a child process of the demo or of a measurement.
 #[derive(clap::Subcommand)]
@@ -51,21 +52,25 @@ pub enum Role {
 
 impl Role {
     /// Runs this hidden subcommand until its work is done or the parent process ends.
-    /// `node_exit_code` chooses the exit code of a node that has failed.
-    pub fn play(self, node_exit_code: fn(&node::ServeError) -> u8) -> Result<ExitCode, String> {
+    /// `kinds` are the gateway's upstreams, and `node_exit_code` chooses the exit code of a node
+    /// that has failed.
+    pub fn play<R: Record>(
+        self,
+        kinds: Kinds,
+        node_exit_code: fn(&node::ServeError) -> u8,
+    ) -> Result<ExitCode, String> {
         match self {
             Role::Node { config } => Ok(serve_node(&config, node_exit_code)),
             Role::Gateway { config } => {
                 begin_to_serve();
-                let config =
-                    gateway::config::Config::load(&config, KINDS).map_err(ServeError::from);
-                let served = config.and_then(|config| gateway::serve(&config));
+                let config = Config::load(&config, kinds).map_err(ServeError::from);
+                let served = config.and_then(|config| serve(&config));
                 let served = served.map(|()| ExitCode::SUCCESS);
                 served.map_err(|error| error.to_string())
             }
             Role::Actor(arguments) => {
                 process::die_with_parent();
-                in_runtime(application::run(&arguments)).map(|()| ExitCode::SUCCESS)
+                in_runtime(application::run::<R>(&arguments)).map(|()| ExitCode::SUCCESS)
             }
             Role::Keep {
                 what,
@@ -100,18 +105,18 @@ fn begin_to_serve() {
         .init();
 }
 
-/// Runs the demo and prints its result.
-pub fn show_demo(arguments: &DemoArgs) -> Result<ExitCode, String> {
-    in_runtime(tell_story(arguments))
+/// Runs the demo and prints its result, as a timeline or as one JSON document.
+pub fn show_demo<S: Stage>(choice: &S::Choice, as_json: bool) -> Result<ExitCode, String> {
+    in_runtime(tell_story::<S>(choice, as_json))
 }
 
-async fn tell_story(arguments: &DemoArgs) -> Result<ExitCode, String> {
-    let outcome = match story::run(arguments, &this_program()?, interrupted()?).await {
+async fn tell_story<S: Stage>(choice: &S::Choice, as_json: bool) -> Result<ExitCode, String> {
+    let outcome = match story::run::<S>(choice, as_json, &this_program()?, interrupted()?).await {
         Ok(outcome) => outcome,
         Err(DemoError::Interrupted) => return Ok(ExitCode::from(INTERRUPTED)),
         Err(error) => return Err(error.to_string()),
     };
-    if arguments.json {
+    if as_json {
         let json = serde_json::to_string_pretty(&outcome).map_err(|error| error.to_string())?;
         print_line(&json);
     } else {

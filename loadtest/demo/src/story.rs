@@ -1,4 +1,4 @@
-//! `loadtest demo`: the accident that a lock alone cannot prevent, and how the gateway handles it.
+//! The demo: the accident that a lock alone cannot prevent, and how the gateway handles it.
 //! Three nodes, a gateway and two clients run as real processes. One client is paused past its
 //! lease between checking its lock and writing.
 
@@ -9,14 +9,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use lockd_harness::actor::{Actor, Answer, Order};
-use lockd_harness::target::{LOCK, Target, TargetError, Writer};
-use lockd_harness::upstream::{Starter, Upstream, UpstreamChoice, UpstreamError};
+use lockd_harness::record::{LOCK, TargetError};
 use lockd_testbed::cell::{CellError, OwnCell};
 use lockd_testbed::process::ProcessError;
 use serde::Serialize;
 
 use application::ACTOR_COMMAND;
 use timeline::{Event, Style, Timeline, Tone, Who};
+
+use crate::stage::{Record, Stage};
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
 /// changed.
@@ -33,20 +34,6 @@ const TTL_OF_B: Duration = Duration::from_secs(60);
 const FIRST_WRITE: &str = "packed by A";
 const WRITE_OF_B: &str = "shipped by B";
 const LATE_WRITE: &str = "cancelled by A";
-
-/// Options of `loadtest demo`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct DemoArgs {
-    /// The data store behind the gateway: `embedded` (its own store, nothing to install),
-    /// `postgres`, `mariadb` or `redis` (a private server, started for the demo) or `postgres=URL`
-    /// (yours, by the URL of a superuser; the demo makes a database `lockd_demo` there and removes
-    /// it again).
-    #[arg(long, value_name = "UPSTREAM", default_value = "embedded")]
-    pub upstream: UpstreamChoice,
-    /// Print one JSON document instead of the timeline.
-    #[arg(long)]
-    pub json: bool,
-}
 
 /// The result of the demo.
 #[derive(Clone, Debug, Serialize)]
@@ -81,8 +68,8 @@ pub enum DemoError {
     #[error(transparent)]
     Cell(#[from] CellError),
     /// The gateway or its upstream failed.
-    #[error(transparent)]
-    Upstream(#[from] UpstreamError),
+    #[error("{0}")]
+    Stage(String),
     /// A client process failed.
     #[error(transparent)]
     Client(#[from] ProcessError),
@@ -101,12 +88,13 @@ pub enum DemoError {
 ///
 /// # Errors
 /// [`DemoError`], if the demo was aborted. An accepted late write is a result, not an error.
-pub async fn run(
-    arguments: &DemoArgs,
+pub async fn run<S: Stage>(
+    choice: &S::Choice,
+    is_quiet: bool,
     program: &Path,
     interrupted: impl Future<Output = ()>,
 ) -> Result<Outcome, DemoError> {
-    let style = if arguments.json {
+    let style = if is_quiet {
         Style::Quiet
     } else {
         Style::for_people()
@@ -125,42 +113,39 @@ pub async fn run(
     let up =
         format!("{nodes} nodes are running as separate processes; node {leader} is the leader");
     timeline.tell(Who::Cell, Tone::Plain, None, up);
-    let starter = Starter {
-        has_rules: false,
-        ..Starter::new(program, None, directory, cell.gateway_config().into())
-    };
-    let upstream = Box::pin(Upstream::start_with(starter, &arguments.upstream, program)).await?;
-    timeline.tell(Who::Gateway, Tone::Plain, None, upstream.describe());
+    let stage = Box::pin(S::start(choice, program, directory, cell.gateway_config())).await;
+    let stage = stage.map_err(DemoError::Stage)?;
+    timeline.tell(Who::Gateway, Tone::Plain, None, stage.describe());
 
-    let setting = Setting {
+    let setting = Setting::<S::Record> {
         program,
         directory,
         config: cell.client_config(),
-        target: upstream.target(),
+        location: stage.location(),
     };
     let result = tokio::select! {
         result = accident(&mut timeline, &setting) => result,
         () = interrupted => Err(DemoError::Interrupted),
     };
-    upstream.stop().await?;
+    stage.stop().await.map_err(DemoError::Stage)?;
     cell.stop();
     let mut outcome = result?;
-    outcome.upstream = arguments.upstream.name();
+    outcome.upstream = S::name(choice);
     outcome.took_s = timeline.elapsed().as_secs_f64();
     outcome.events = timeline.events().to_vec();
     Ok(outcome)
 }
 
 /// Settings shared by the demo's two clients.
-struct Setting<'a> {
+struct Setting<'a, R: Record> {
     program: &'a Path,
     directory: &'a Path,
     /// `client.toml` of the cell.
     config: &'a Path,
-    target: &'a Target,
+    location: &'a R::Location,
 }
 
-impl Setting<'_> {
+impl<R: Record> Setting<'_, R> {
     /// Starts a client, and waits until it is connected.
     async fn client(&self, name: &str, ttl: Duration) -> Result<Actor, ProcessError> {
         let arguments = [
@@ -171,7 +156,7 @@ impl Setting<'_> {
             format!("--ttl={}ms", ttl.as_millis()),
         ];
         let (program, directory) = (self.program, self.directory);
-        let mut client = Actor::start(name, program, &arguments, &[], directory, self.target)?;
+        let mut client = Actor::start(name, program, &arguments, &[], directory, self.location)?;
         client.ready().await?;
         Ok(client)
     }
@@ -186,7 +171,10 @@ async fn take(client: &mut Actor) -> Result<u64, ProcessError> {
 
 /// Runs the demo's scenario: client A is paused past its lease, client B takes the lock and writes,
 /// and A then writes late.
-async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outcome, DemoError> {
+async fn accident<R: Record>(
+    timeline: &mut Timeline,
+    setting: &Setting<'_, R>,
+) -> Result<Outcome, DemoError> {
     let mut a = setting.client("A", TTL_OF_A).await?;
     let token_a = take(&mut a).await?;
     let granted = format!(
@@ -238,7 +226,7 @@ async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outc
     let refused_with = tell_write(timeline, Who::A, &a, token_a, LATE_WRITE, late)?;
     check_lock(timeline, &mut a, token_a, "checks its lock again").await?;
 
-    let read_back = Writer::connect(setting.target).await?.read().await?;
+    let read_back = R::connect(setting.location).await?.read().await?;
     timeline.tell(Who::Data, Tone::Plain, None, format!("is {read_back:?}"));
     Ok(Outcome {
         schema: SCHEMA,

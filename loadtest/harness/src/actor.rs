@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::target::TargetError;
+use crate::record::TargetError;
 use crate::terminal::print_line;
 
 /// Timeout for a client process's answer, unless the command has to wait. The data store's own

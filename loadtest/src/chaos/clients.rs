@@ -6,8 +6,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::target::TicketScope;
 use lockd_harness::names::Named as _;
-use lockd_harness::target::TicketScope;
 use lockd_testbed::process::{Process, ProcessError};
 use serde::{Deserialize, Serialize};
 

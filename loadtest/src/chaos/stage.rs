@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use crate::target::TicketScope;
+use crate::upstream::{Starter, Upstream, UpstreamChoice};
 use lockd_client::{ClientConfig, probe};
-use lockd_harness::target::TicketScope;
-use lockd_harness::upstream::{Starter, Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_testbed::cell::{CellOptions, OwnCell};
 use lockd_testbed::process::ProcessError;

@@ -13,11 +13,11 @@ use std::process::Command;
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::target::LOCK;
+use crate::target::{Target, TargetError, TicketScope, Writer};
 use clap::Args;
 use lockd_client::LockGuard;
 use lockd_harness::actor;
-use lockd_harness::target::LOCK;
-use lockd_harness::target::{Target, TargetError, TicketScope, Writer};
 use lockd_harness::terminal::print_line;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::upstream::Locks;
 use lockd_harness::keeper::{Fate, KeepOptions, Keeper, Kept};
-use lockd_harness::upstream::Locks;
 use lockd_protocol::NodeId;
 use lockd_testbed::cell::OwnCell;
 use lockd_testbed::process::ProcessError;

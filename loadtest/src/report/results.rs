@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use crate::target::TicketScope;
 use lockd_harness::names::Named as _;
-use lockd_harness::target::TicketScope;
 use serde::Deserialize;
 use serde_json::Value;
 

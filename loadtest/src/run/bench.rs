@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::upstream::Upstream;
 use lockd_harness::keeper::{KeepOptions, Kept};
-use lockd_harness::upstream::Upstream;
 
 use super::cell::Cell;
 use super::report::Report;

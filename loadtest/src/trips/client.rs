@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::target::{LOCK, Manner, TargetError, TicketScope, Writer};
 use lockd_client::{LockGuard, Transport};
 use lockd_harness::names::Named as _;
-use lockd_harness::target::{LOCK, Manner, TargetError, TicketScope, Writer};
 use lockd_testbed::process::Process;
 use tokio::task::JoinSet;
 

@@ -2,7 +2,7 @@
 
 use std::mem::replace;
 
-use lockd_harness::upstream::database;
+use crate::upstream::database;
 use mysql_async::prelude::Queryable as _;
 
 use super::{Database, text};

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::target::Target;
+use crate::upstream::{Upstream, UpstreamChoice};
 use lockd_client::ClientConfig;
 use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
-use lockd_harness::target::Target;
-use lockd_harness::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_testbed::cell::{OwnCell, edit_config};
 use lockd_testbed::forwarder::{Forwarder, Line};

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Lines};
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, Stdio};
 
-use lockd_harness::upstream::{Upstream, UpstreamChoice};
+use loadtest::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_testbed::cell::OwnCell;
 use rustix::process::{Pid, Signal, kill_process};

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use loadtest::driver::Driver as _;
 use loadtest::driver::postgres::{PostgresDriver, Scheme};
-use lockd_harness::target::{Target, TicketScope, Writer};
+use loadtest::target::{Target, TicketScope, Writer};
 use lockd_testbed::{Server, mariadb, postgres};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};

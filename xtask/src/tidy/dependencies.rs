@@ -54,6 +54,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-client",
             "lockd-commit",
             "lockd-core",
+            "lockd-otlp",
             "lockd-runtime",
             "lockd-server",
         ],
@@ -70,7 +71,7 @@ const ALLOWED: &[Allowed] = &[
         "lockd-testkit",
         &["paxos", "lockd-protocol", "lockd-client", "lockd-core"],
     ),
-    allowed("lockd-runtime", &["lockd-protocol", "lockd-otlp"]),
+    allowed("lockd-runtime", &["lockd-protocol"]),
     allowed(
         "lockd-server",
         &[
@@ -89,6 +90,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-protocol",
             "lockd-client",
             "lockd-commit",
+            "lockd-otlp",
             "lockd-runtime",
             "lockd-server",
             "lockd-fence",
@@ -99,12 +101,7 @@ const ALLOWED: &[Allowed] = &[
     },
     allowed(
         "lockd-features",
-        &[
-            "lockd-client",
-            "lockd-runtime",
-            "lockd-session",
-            "lockd-testbed",
-        ],
+        &["lockd", "lockd-client", "lockd-session", "lockd-testbed"],
     ),
     allowed("lockd-models", &["paxos"]),
     allowed("lockd-testbed", &["lockd-client", "lockd-server"]),
@@ -119,7 +116,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-models",
         ],
     ),
-    allowed("lockd-harness", &["gateway", "lockd-testbed"]),
+    allowed("lockd-harness", &["lockd-testbed"]),
     allowed(
         "demo",
         &[

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use lockd_client::{Client, LockGuard, Wait};
 use lockd_harness::actor::{self, Application};
-use lockd_harness::target::{Target, TargetError, TicketScope, Writer};
+use lockd_harness::record::TargetError;
+
+use crate::stage::Record;
 
 /// The hidden subcommand that runs the demo's application.
 pub const ACTOR_COMMAND: &str = "__actor";
@@ -31,9 +33,9 @@ pub struct ActorArgs {
 ///
 /// # Errors
 /// If a connection fails or a command is malformed.
-pub async fn run(arguments: &ActorArgs) -> Result<(), String> {
-    let (target, orders) = actor::told::<Target>().await?;
-    let writer = Writer::connect(&target).await;
+pub async fn run<R: Record>(arguments: &ActorArgs) -> Result<(), String> {
+    let (location, orders) = actor::told().await?;
+    let record = R::connect(&location).await;
     let client = Client::builder()
         .config_file(&arguments.config)
         .map_err(|error| error.to_string())?
@@ -46,25 +48,20 @@ pub async fn run(arguments: &ActorArgs) -> Result<(), String> {
         lock: arguments.lock.clone(),
         guard: None,
         ticket: String::new(),
-        scope: match target.sql_url() {
-            Some(_) => TicketScope::Transaction,
-            None => TicketScope::Session,
-        },
-        writer: writer.map_err(|error| error.to_string())?,
+        record: record.map_err(|error| error.to_string())?,
     };
     actor::perform(application, orders).await
 }
 
-struct Careless {
+struct Careless<R> {
     client: Client,
     lock: String,
     guard: Option<LockGuard>,
     ticket: String,
-    scope: TicketScope,
-    writer: Writer,
+    record: R,
 }
 
-impl Application for Careless {
+impl<R: Record> Application for Careless<R> {
     async fn acquire(&mut self) -> Result<Option<u64>, String> {
         let lock = self.client.lock(&self.lock).wait(Wait::Forever);
         let guard = lock.acquire().await.map_err(|error| error.to_string())?;
@@ -86,12 +83,11 @@ impl Application for Careless {
     }
 
     async fn read(&mut self) -> Result<String, TargetError> {
-        self.writer.read().await
+        self.record.read().await
     }
 
     async fn write(&mut self, value: &str) -> Result<(), TargetError> {
-        let (manner, ticket) = (self.scope.into(), Some(self.ticket.as_str()));
-        self.writer.write_as(manner, ticket, value).await
+        self.record.write(&self.ticket, value).await
     }
 
     async fn release(&mut self) -> Result<(), String> {

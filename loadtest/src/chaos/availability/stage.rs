@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockd_harness::upstream::Starter;
+use crate::upstream::Starter;
 use lockd_testbed::cell::OwnCell;
 use lockd_testbed::fenced::GatewayConfig;
 use lockd_testbed::forwarder::{Forwarder, Line};

@@ -4,7 +4,7 @@
 //! takes its position from the lane's row in `heads`. That row stays locked until the commit, so
 //! positions are in commit order. In Redis a lane is a list.
 
-use lockd_harness::upstream::Starter;
+use crate::upstream::Starter;
 use lockd_testbed::fenced::{self, GatewayConfig};
 use lockd_testbed::redis::sentinel::MASTER;
 use serde::{Deserialize, Serialize};

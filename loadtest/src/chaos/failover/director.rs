@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::upstream::Starter;
 use lockd_client::Client;
-use lockd_harness::upstream::Starter;
 use lockd_testbed::cell::OwnCell;
 use lockd_testbed::process::Process;
 use tokio::time::{Instant, sleep, timeout};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::target::{Target, TargetError, Writer};
 use lockd_harness::actor::{self, Application};
-use lockd_harness::target::{Target, TargetError, Writer};
 
 use super::system::Way;
 use crate::driver::{AnyDriver, AnyGuard, Driver as _, Guard as _, Start};

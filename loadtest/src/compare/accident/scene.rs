@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::target::{Target, Writer};
+use crate::upstream::database;
+use crate::upstream::{Upstream, UpstreamChoice};
 use lockd_harness::actor::{Actor, Answer, Order};
 use lockd_harness::names::Named as _;
-use lockd_harness::target::{Target, Writer};
-use lockd_harness::upstream::database;
-use lockd_harness::upstream::{Upstream, UpstreamChoice};
 use lockd_testbed::forwarder::{Forwarder, Line};
 use lockd_testbed::process::ProcessError;
 use serde::Serialize;

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::target::{Manner, TicketScope};
+use crate::upstream::{Locks, Starter, UpstreamChoice};
 use lockd_harness::names::Named as _;
-use lockd_harness::target::{Manner, TicketScope};
-use lockd_harness::upstream::{Locks, Starter, UpstreamChoice};
 use serde::{Deserialize, Serialize};
 
 use super::table::Table;

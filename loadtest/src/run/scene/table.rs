@@ -4,8 +4,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use lockd_harness::target::{ROWS, Target};
-use lockd_harness::upstream::UpstreamChoice;
+use crate::target::{ROWS, Target};
+use crate::upstream::UpstreamChoice;
 
 use crate::connection;
 

@@ -4,9 +4,9 @@
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
+use crate::target::{Manner, ROWS, Target, TicketScope, Writer};
+use crate::upstream::Upstream;
 use hdrhistogram::Histogram;
-use lockd_harness::target::{Manner, ROWS, Target, TicketScope, Writer};
-use lockd_harness::upstream::Upstream;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, LocalSet};
 

@@ -4,17 +4,11 @@ mod mariadb;
 mod redis;
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use http_body_util::{BodyExt, Full};
-use hyper::body::Bytes;
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
+pub use lockd_harness::record::{LOCK, TargetError};
+use lockd_harness::record::{StoreKey, broken, within};
 use lockd_testbed::fenced::connect_postgres;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio_postgres::Statement;
 use tokio_postgres::types::{ToSql, Type};
 
@@ -27,17 +21,8 @@ pub const PLAIN_TABLE: &str = "public.plain_orders";
 /// Key of the demo's row.
 pub const ROW: i64 = 42;
 
-/// The lock that guards [`ROW`].
-pub const LOCK: &str = "orders/42";
-
 /// The number of rows in the demo's table. Their keys start at 1.
 pub const ROWS: i64 = 1000;
-
-/// Maximum size of an HTTP response body, bytes.
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
-
-/// Timeout for a read or a write.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Presents tickets for one transaction in PostgreSQL, as the clients' wrapped pools do.
 const PRESENT_IN_TRANSACTION: &str = "SELECT set_config('fence.ticket', $1, true)";
@@ -133,28 +118,11 @@ impl Target {
     }
 }
 
-/// A failed write or read.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TargetError {
-    /// The gateway or the database refused the read or write.
-    #[error("{code}: {message}")]
-    Refused {
-        /// The refusal's error code, such as `FN001`.
-        code: String,
-        /// The refusing server's own message.
-        message: String,
-    },
-    /// The connection failed or timed out, or the answer was unexpected.
-    #[error("cannot read or write the record: {0}")]
-    Broken(String),
-}
-
 /// A connection that writes one record.
 pub enum Writer {
     /// A connection to the embedded store.
     Store {
-        sender: SendRequest<Full<Bytes>>,
-        key: String,
+        key: StoreKey,
         /// The ticket that was last presented on this connection to the embedded store.
         ticket: String,
     },
@@ -193,17 +161,10 @@ impl Writer {
 
     async fn open(target: &Target, startup_ticket: Option<&str>) -> Result<Writer, TargetError> {
         match target {
-            Target::Store { address, key } => {
-                let stream = TcpStream::connect(address).await.map_err(broken)?;
-                let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(broken)?;
-                // Ignore the connection task's result: a connection error also fails the requests.
-                tokio::spawn(async move { drop(connection.await) });
-                Ok(Writer::Store {
-                    sender,
-                    key: key.clone(),
-                    ticket: String::new(),
-                })
-            }
+            Target::Store { address, key } => Ok(Writer::Store {
+                key: StoreKey::connect(*address, key).await?,
+                ticket: String::new(),
+            }),
             Target::Row {
                 connection,
                 table,
@@ -236,7 +197,7 @@ impl Writer {
     #[must_use]
     pub fn is_closed(&self) -> bool {
         match self {
-            Writer::Store { sender, .. } => sender.is_closed(),
+            Writer::Store { key, .. } => key.is_closed(),
             Writer::Row { client, .. } => client.is_closed(),
             Writer::MariadbRow(row) => row.is_closed(),
             Writer::Key(key) => key.is_closed(),
@@ -283,19 +244,7 @@ impl Writer {
     pub async fn write(&mut self, value: &str) -> Result<(), TargetError> {
         let write = async {
             match self {
-                Writer::Store {
-                    sender,
-                    key,
-                    ticket,
-                } => {
-                    let request = Request::put(format!("/kv/{key}"))
-                        .header("host", "gateway")
-                        .header("fencing-token", ticket.as_str())
-                        .body(Full::from(value.to_owned()))
-                        .map_err(broken)?;
-                    let (status, body) = exchange(sender, request).await?;
-                    accepted(status, &body)
-                }
+                Writer::Store { key, ticket } => key.write(ticket, value).await,
                 Writer::Row {
                     client, update, id, ..
                 } => update_row(client, update, *id, value).await,
@@ -400,15 +349,7 @@ impl Writer {
     pub async fn read(&mut self) -> Result<String, TargetError> {
         let read = async {
             match self {
-                Writer::Store { sender, key, .. } => {
-                    let request = Request::get(format!("/kv/{key}"))
-                        .header("host", "gateway")
-                        .body(Full::default())
-                        .map_err(broken)?;
-                    let (status, body) = exchange(sender, request).await?;
-                    accepted(status, &body)?;
-                    Ok(String::from_utf8_lossy(&body).into_owned())
-                }
+                Writer::Store { key, .. } => key.read().await,
                 Writer::Row {
                     client, table, id, ..
                 } => {
@@ -439,40 +380,6 @@ async fn update_row(
     }
 }
 
-async fn within<T>(answer: impl Future<Output = Result<T, TargetError>>) -> Result<T, TargetError> {
-    let late = |_| TargetError::Broken(format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()));
-    tokio::time::timeout(ANSWER_TIMEOUT, answer)
-        .await
-        .map_err(late)?
-}
-
-async fn exchange(
-    sender: &mut SendRequest<Full<Bytes>>,
-    request: Request<Full<Bytes>>,
-) -> Result<(StatusCode, Bytes), TargetError> {
-    let response = sender.send_request(request).await.map_err(broken)?;
-    let status = response.status();
-    let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-    let body = body.collect().await.map_err(broken)?.to_bytes();
-    Ok((status, body))
-}
-
-/// Converts an error response, usually a problem document, into a [`TargetError`].
-fn accepted(status: StatusCode, body: &[u8]) -> Result<(), TargetError> {
-    if status.is_success() {
-        return Ok(());
-    }
-    let problem: Value = serde_json::from_slice(body).unwrap_or_default();
-    let field = |name: &str| problem[name].as_str().map(str::to_owned);
-    Err(match field("code") {
-        Some(code) => TargetError::Refused {
-            code,
-            message: field("detail").unwrap_or_default(),
-        },
-        None => TargetError::Broken(format!("HTTP {status}")),
-    })
-}
-
 fn sql_error(error: tokio_postgres::Error) -> TargetError {
     match error.as_db_error() {
         Some(refusal) => TargetError::Refused {
@@ -483,28 +390,9 @@ fn sql_error(error: tokio_postgres::Error) -> TargetError {
     }
 }
 
-fn broken(error: impl std::fmt::Display) -> TargetError {
-    TargetError::Broken(error.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn store_refusal_has_its_code_and_message() {
-        let body = br#"{"title":"Stale ticket","code":"FN001","detail":"stale: shown 1"}"#;
-        assert_eq!(
-            accepted(StatusCode::PRECONDITION_FAILED, body),
-            Err(TargetError::Refused {
-                code: "FN001".into(),
-                message: "stale: shown 1".into()
-            })
-        );
-        assert_eq!(accepted(StatusCode::NO_CONTENT, b""), Ok(()));
-        let broken = accepted(StatusCode::BAD_GATEWAY, b"<html>");
-        assert!(matches!(broken, Err(TargetError::Broken(_))));
-    }
 
     #[test]
     fn target_round_trips_through_json() {

@@ -1,4 +1,4 @@
-//! The demo's gateway process and the data store behind it.
+//! A gateway process and the data store behind it.
 
 pub mod database;
 mod mariadb;
@@ -8,29 +8,23 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::Duration;
 
 use gateway::backend;
 use gateway::config::Config;
 use gateway::kinds::{AnySection, KINDS};
+use lockd_harness::gateway::{self as child, GATEWAY_COMMAND, StartError};
+use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_testbed::fenced::GatewayConfig;
 use lockd_testbed::process::{Process, ProcessError};
 
 use self::database::Database;
-use crate::keeper::{KeepOptions, Keeper, Kept};
 use crate::target::{PLAIN_TABLE, ROW, ROWS, TABLE, Target};
-
-/// The hidden subcommand that runs a gateway.
-pub const GATEWAY_COMMAND: &str = "__gateway";
 
 /// The subcommand with which a `gateway` program serves.
 const SERVE_COMMAND: &str = "serve";
 
 /// Maximum number of clients of a private server.
 const CLIENTS_MAX: u64 = ROWS as u64;
-
-/// Timeout for the gateway to start serving.
-const START_GRACE: Duration = Duration::from_secs(20);
 
 /// The data store chosen with `--upstream`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,9 +140,8 @@ pub enum UpstreamError {
     /// The gateway's process failed to start or exited.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// The gateway did not announce its listening address.
-    #[error("the gateway printed {0:?} instead of its address: check that it is lockd's gateway")]
-    Announcement(String),
+    #[error(transparent)]
+    Start(#[from] StartError),
     /// A file could not be written.
     #[error("cannot set up the gateway: {0}")]
     Machine(#[from] io::Error),
@@ -496,28 +489,15 @@ impl Starter {
 
     /// Starts the configured gateway, and returns it with its listening address.
     pub async fn start(&self) -> Result<(Process, SocketAddr), UpstreamError> {
-        let mut gateway = self.spawn()?;
-        let line = gateway.first_line(START_GRACE).await?;
-        let address = line.rsplit(' ').next().and_then(|word| word.parse().ok());
-        match address {
-            Some(address) => Ok((gateway, address)),
-            None => Err(UpstreamError::Announcement(line)),
-        }
+        Ok(child::start(&self.program, self.command, &self.directory).await?)
     }
 
     fn spawn(&self) -> Result<Process, ProcessError> {
-        let config = self.config();
-        let arguments = [
-            self.command.as_ref(),
-            "--config".as_ref(),
-            config.as_os_str(),
-        ];
-        let log = self.directory.join("gateway.log");
-        Process::start("the gateway", &self.program, &arguments, &log)
+        child::spawn(&self.program, self.command, &self.directory)
     }
 
     fn config(&self) -> PathBuf {
-        self.directory.join("gateway.toml")
+        child::config_file(&self.directory)
     }
 }
 
