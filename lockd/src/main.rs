@@ -14,6 +14,11 @@ fn main() -> ExitCode {
         use_built_in_name_services();
     }
     lockd_runtime::version::set_commit(lockd_commit::commit!());
+    #[cfg(feature = "otlp")]
+    lockd_runtime::logging::set_exporter(lockd_runtime::logging::Exporter {
+        start: lockd_otlp::program::start,
+        finish: lockd_otlp::program::finish,
+    });
     lockd::cli::main()
 }
 

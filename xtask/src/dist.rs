@@ -194,7 +194,7 @@ fn build_programs(root: &Path, arguments: &DistArgs, libc: &str) -> Result<PathB
         copy(&output.join("lockd"), &output.join(STATIC))?;
     }
     // The packages have `lockd-gateway` as a link, which saves a second link-time optimisation.
-    let programs = ["--bin=lockd", "--bin=gateway", "--features=lockd/otlp"];
+    let programs = ["--bin=lockd", "--bin=gateway", "--features=otlp"];
     step::run_cargo(
         root,
         &[["build", "--locked", profile], programs].concat(),

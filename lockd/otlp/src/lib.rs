@@ -12,6 +12,7 @@
 
 mod ids;
 mod post;
+pub mod program;
 
 use std::env::{self, VarError};
 use std::fmt;

@@ -1,5 +1,5 @@
 //! The log of a long-running program: lines on stderr, as text or JSON.
-//! With the feature `otlp` also its traces.
+//! With an [`Exporter`] also its traces.
 //!
 //! The reader of a pipe, socket or terminal can stall, so lines for those pass through a queue.
 //! A regular file is written directly, and loses no line when the process is killed.
@@ -29,6 +29,8 @@ pub use lockd_protocol::spans::AUDIT;
 /// The queue in front of stderr, once logging has started and if stderr needs one.
 static QUEUE: OnceLock<Option<Arc<Queue>>> = OnceLock::new();
 
+static EXPORTER: OnceLock<Exporter> = OnceLock::new();
+
 static DROPPED_LINES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// How the lines of a log are written.
@@ -56,6 +58,22 @@ pub struct Traced {
     pub cell: CellId,
 }
 
+type Layer = Box<dyn tracing_subscriber::Layer<Registry> + Send + Sync>;
+
+/// The functions that export traces. A program passes them in, so that the crates between it and
+/// this one are the same with and without an exporter.
+pub struct Exporter {
+    /// Returns the layer for a service of a cell, if the environment names a collector.
+    pub start: fn(&'static str, CellId) -> Result<Option<Layer>, String>,
+    /// Sends the remaining spans.
+    pub finish: fn(),
+}
+
+/// Sets the program's exporter of traces. Call this before [`start`].
+pub fn set_exporter(exporter: Exporter) {
+    EXPORTER.get_or_init(|| exporter);
+}
+
 /// Starts logging and trace export. The log filter is `RUST_LOG`, or else the default `usual`; no
 /// level silences [`AUDIT`]. A process that already has a `tracing` subscriber keeps it.
 pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
@@ -71,7 +89,7 @@ pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
         LogFormat::Text => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
     };
-    let (traces, problem) = traces::of(traced);
+    let (traces, problem) = traces_of(traced);
     let log = Some(log.with_filter(filter).boxed());
     let layers: Vec<Layer> = log.into_iter().chain(traces).collect();
     let _ = tracing_subscriber::registry().with(layers).try_init();
@@ -85,7 +103,7 @@ pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
 
 /// Starts trace export in a program that has no log.
 pub fn start_traces(traced: Traced) {
-    let (traces, problem) = traces::of(Some(traced));
+    let (traces, problem) = traces_of(Some(traced));
     if let Some(problem) = problem {
         say(format_args!(
             "cannot set up OpenTelemetry, so no traces are sent: {problem}"
@@ -115,7 +133,9 @@ pub fn register_metrics(registry: &mut prometheus_client::registry::Registry) {
 
 /// Flushes the remaining traces and log lines. Call this last before the program exits.
 pub fn finish() {
-    traces::finish();
+    if let Some(exporter) = EXPORTER.get() {
+        (exporter.finish)();
+    }
     if let Some(Some(queue)) = QUEUE.get() {
         queue.flush(LOG_FLUSH_TIME_MAX);
     }
@@ -156,50 +176,12 @@ impl Write for Stderr {
     }
 }
 
-type Layer = Box<dyn tracing_subscriber::Layer<Registry> + Send + Sync>;
-
-#[cfg(feature = "otlp")]
-mod traces {
-    use std::sync::OnceLock;
-
-    use lockd_otlp::Traces;
-    use lockd_protocol::spans::SPANS;
-    use tracing::Level;
-    use tracing_subscriber::Layer as _;
-    use tracing_subscriber::filter::Targets;
-
-    use super::{Layer, Traced};
-
-    static TRACES: OnceLock<Traces> = OnceLock::new();
-
-    /// Returns the trace export layer if the environment enables it, or the reason that it failed.
-    pub(super) fn of(traced: Option<Traced>) -> (Option<Layer>, Option<String>) {
-        let traces = traced.map(|of| Traces::from_env(of.service, of.cell));
-        match traces.transpose() {
-            Ok(traces) => {
-                let traces = traces.flatten().map(|traces| TRACES.get_or_init(|| traces));
-                let only = Targets::new().with_target(SPANS, Level::TRACE);
-                let layer = traces.map(|traces| traces.clone().with_filter(only).boxed());
-                (layer, None)
-            }
-            Err(error) => (None, Some(error.to_string())),
-        }
+/// Returns the layer that exports traces if the environment enables it, or the reason that it
+/// failed.
+fn traces_of(traced: Option<Traced>) -> (Option<Layer>, Option<String>) {
+    let started = traced.zip(EXPORTER.get());
+    match started.map_or(Ok(None), |(of, it)| (it.start)(of.service, of.cell)) {
+        Ok(layer) => (layer, None),
+        Err(problem) => (None, Some(problem)),
     }
-
-    pub(super) fn finish() {
-        if let Some(traces) = TRACES.get() {
-            traces.finish();
-        }
-    }
-}
-
-#[cfg(not(feature = "otlp"))]
-mod traces {
-    use super::{Layer, Traced};
-
-    pub(super) fn of(_: Option<Traced>) -> (Option<Layer>, Option<String>) {
-        (None, None)
-    }
-
-    pub(super) fn finish() {}
 }
