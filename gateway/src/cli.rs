@@ -31,16 +31,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use gateway_core::config::{Config, ConfigError, LockService};
+use gateway_core::net::tasks::Runtime;
+use gateway_core::net::upstream::{CallError, InstallError};
+use gateway_core::process::{self, ServeError};
+use gateway_postgres::config::Parameters;
+use gateway_postgres::sql::Options;
 use lockd_client::Cells;
 use lockd_runtime::logging::{self, LogFormat, Traced};
 use lockd_runtime::manual::grouped;
 
-use crate::backend::postgres::sql::Options;
-use crate::config::{Config, ConfigError, LockService, Parameters};
 use crate::kinds::KINDS;
-use crate::net::tasks::Runtime;
-use crate::net::upstream::{CallError, InstallError};
-use crate::process::{self, ServeError};
 
 /// Exit code: the database lacks something that the operator can fix.
 const CHECK_FAILED: u8 = 1;

@@ -1,9 +1,15 @@
 //! The kinds of upstream that this program supports.
 
-use crate::backend::{http, mysql, postgres, redis, store};
-use crate::config::{
-    HttpConfig, Kinds, MysqlConfig, PostgresConfig, RedisConfig, StoreConfig, Upstream,
-};
+use gateway_core::config::{Kinds, StoreConfig, Upstream};
+use gateway_core::store;
+use gateway_http as http;
+use gateway_http::config::HttpConfig;
+use gateway_mysql as mysql;
+use gateway_mysql::config::MysqlConfig;
+use gateway_postgres as postgres;
+use gateway_postgres::config::PostgresConfig;
+use gateway_redis as redis;
+use gateway_redis::config::RedisConfig;
 
 /// The table with which the program reads a configuration.
 pub static KINDS: Kinds = &[
@@ -39,3 +45,6 @@ impl AnySection<'_> {
             .expect("each of `KINDS` has a variant")
     }
 }
+
+#[cfg(test)]
+mod tests;

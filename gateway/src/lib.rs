@@ -25,34 +25,19 @@
 //! - A fence belongs to one database. It is moved with it by a backup or a failover; the gateway
 //!   then asks the cell which tokens are still granted.
 //! - Two locks that cover the same table do not order each other's writes.
-//! - In front of HTTP servers ([`backend::http`]) there is no fence, only an order: the guarantee
+//! - In front of HTTP servers ([`gateway_http`]) there is no fence, only an order: the guarantee
 //!   above holds as far as the operator's settle time is true.
 //!
 //! `docs/gateway/README.md` is the guide for operators and application programmers.
 //!
 //! # How to read the code
 //!
-//! [`fence`] is the decision core, without I/O: start there. [`backend::store`] is the smallest
-//! complete backend. [`backend::postgres`] is the main one: its `sql/fence.sql` is the fence in the
-//! database, and its relay follows each transaction to pin the tickets before any work.
-//!
-//! Each module imports only from those after it: [`cli`], [`process`], [`backend`], `admission`,
-//! [`telemetry`], [`lock_service`], [`net`], [`config`], [`rules`], [`limits`].
+//! [`lockd_fence`] is the decision core, without I/O: start there. [`gateway_core`] has the parts
+//! that all servers share. Of the four backends, PostgreSQL's is the main one: its `sql/fence.sql`
+//! is the fence in the database, and its relay follows each transaction to pin the tickets before
+//! any work. This crate has the commands ([`cli`]) and the table of backends ([`kinds`]).
 
-mod admission;
-pub mod backend;
 pub mod cli;
-pub mod config;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod kinds;
-pub mod limits;
-pub mod lock_service;
-pub mod net;
-pub mod process;
-pub mod rules;
-pub mod section;
-pub mod telemetry;
-
-pub use lockd_fence as fence;
-pub use process::{ServeError, serve};

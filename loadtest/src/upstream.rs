@@ -9,9 +9,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use gateway::backend;
-use gateway::config::Config;
 use gateway::kinds::{AnySection, KINDS};
+use gateway_core::config::Config;
 use lockd_harness::gateway::{self as child, GATEWAY_COMMAND, StartError};
 use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_testbed::fenced::GatewayConfig;
@@ -455,9 +454,9 @@ impl Starter {
         let config = Config::load(&self.config(), KINDS).map_err(io::Error::other)?;
         let admin = Some(admin_url);
         let installed = match AnySection::of(&config.upstream) {
-            AnySection::Postgres(it) => backend::postgres::install::install(it, admin).await,
-            AnySection::Mysql(it) => backend::mysql::install::install(it, admin).await,
-            AnySection::Redis(it) => backend::redis::install::install(it, admin).await,
+            AnySection::Postgres(it) => gateway_postgres::install::install(it, admin).await,
+            AnySection::Mysql(it) => gateway_mysql::install::install(it, admin).await,
+            AnySection::Redis(it) => gateway_redis::install::install(it, admin).await,
             AnySection::Store(_) | AnySection::Http(_) => return Ok(()),
         };
         let failed = |error| UpstreamError::Install(format!("{error}"));

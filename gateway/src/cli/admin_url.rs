@@ -8,10 +8,11 @@ mod redis;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
+use gateway_core::config::{Upstream, Url, refuse_unencoded};
+use gateway_core::net::upstream::InstallError;
+use gateway_mysql::config::MysqlUrl;
+use gateway_postgres::config::Parameters;
 use percent_encoding::percent_decode_str;
-
-use crate::config::{MysqlUrl, Parameters, Upstream, Url, refuse_unencoded};
-use crate::net::upstream::InstallError;
 
 /// The hosts and ports that the `--admin` URL names. An empty list matches any configuration.
 #[derive(Debug, Default, PartialEq)]

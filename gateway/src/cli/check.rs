@@ -2,18 +2,20 @@
 
 use std::path::Path;
 
+use gateway_core::config::{Config, Policy, Upstream};
+use gateway_core::net::listen::Address;
+use gateway_core::net::topology;
+use gateway_core::process::{self, ServeError};
+use gateway_core::telemetry::findings::{Finding, Severity};
+use gateway_core::telemetry::{advice, certificates};
+use gateway_mysql::config::MysqlConfig;
+use gateway_postgres as postgres;
+use gateway_postgres::config::PostgresConfig;
+
 use super::report::{fenced_by, print_findings};
 use super::running::Running;
 use super::{CHECK_FAILED, Failure, foreign_marks, nothing_to_install, output, runtime, version};
-use crate::backend::postgres;
-use crate::config::{Config, MysqlConfig, Policy, PostgresConfig, Upstream};
-use crate::kinds::AnySection;
-use crate::kinds::KINDS;
-use crate::net::listen::Address;
-use crate::net::topology;
-use crate::process::{self, ServeError};
-use crate::telemetry::findings::{Finding, Severity};
-use crate::telemetry::{advice, certificates};
+use crate::kinds::{AnySection, KINDS};
 
 /// Checks the server, and prints each finding with its remedy.
 pub(super) fn run(file: &Path) -> Result<(), Failure> {

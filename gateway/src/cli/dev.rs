@@ -17,6 +17,9 @@ pub(super) mod survey;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
+use gateway_core::config::{Config, ConfigError, Upstream};
+use gateway_core::process;
+use gateway_postgres::config::{PostgresConfig, PostgresUrl};
 use lockd_protocol::types::Token;
 use lockd_server::dev::DevCell;
 use lockd_server::provision::init::{InitOptions, Predecessor};
@@ -24,10 +27,7 @@ use tempfile::TempDir;
 
 use self::database::Database;
 use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, output, uninstall};
-use crate::config::{Config, ConfigError, PostgresConfig, PostgresUrl, Upstream};
-use crate::kinds::AnySection;
-use crate::kinds::KINDS;
-use crate::process;
+use crate::kinds::{AnySection, KINDS};
 
 /// Flags of `gateway dev`.
 #[derive(clap::Args)]

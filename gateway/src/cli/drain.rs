@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use gateway_core::config::Config;
+use gateway_core::net::draining::Progress;
 use lockd_runtime::monitoring;
 
 use super::report::unreachable;
 use super::{CHECK_FAILED, CONFIG, Failure, output, runtime};
-use crate::config::Config;
 use crate::kinds::KINDS;
-use crate::net::draining::Progress;
 
 /// Pause between two polls for the number of remaining clients.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -39,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
+use gateway_core::process::Ends;
 use lockd_client::{Cells, Client, Update, Wait};
 use lockd_protocol::types::Token;
 use lockd_runtime::logging::{self, say_as};
@@ -62,7 +63,6 @@ use super::dev::directory::{CLIENT_CONFIG, DRILL_SOCKET, State};
 use super::dev::survey::Survey;
 use super::dev::{control, failed};
 use super::{CHECK_FAILED, CONFIG, Failure, output, runtime};
-use crate::process::Ends;
 
 /// The most lock names that a message lists.
 const NAMES_MAX: usize = 5;

@@ -5,26 +5,26 @@
 use std::io::Write;
 use std::path::Path;
 
+use gateway_core::admission::gateway::{self, Backend};
+use gateway_core::config::{Config, StoreConfig, Upstream};
+use gateway_core::limits::FENCES_LISTED_MAX;
+use gateway_core::net::topology;
+use gateway_core::net::upstream::CallError;
+use gateway_core::process::ServeError;
+use gateway_core::store::engine::Store;
+use gateway_core::telemetry::{Carried, LockFence, Report, Selection, sort_newest_first};
+use gateway_http::config::HttpConfig;
+use gateway_http::control::{Question, Reply};
+use gateway_mysql::Mysql;
+use gateway_postgres::Postgres;
+use gateway_redis::Redis;
 use lockd_protocol::types::Token;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::report::{ask_http, unexpected, unreachable};
 use super::{CONFIG, Failure, output, runtime};
-use crate::admission::gateway::{self, Backend};
-use crate::backend::http::control::{Question, Reply};
-use crate::backend::mysql::Mysql;
-use crate::backend::postgres::Postgres;
-use crate::backend::redis::Redis;
-use crate::backend::store::engine::Store;
-use crate::config::{Config, HttpConfig, StoreConfig, Upstream};
-use crate::kinds::AnySection;
-use crate::kinds::KINDS;
-use crate::limits::FENCES_LISTED_MAX;
-use crate::net::topology;
-use crate::net::upstream::CallError;
-use crate::process::ServeError;
-use crate::telemetry::{Carried, LockFence, Report, Selection, sort_newest_first};
+use crate::kinds::{AnySection, KINDS};
 
 /// Prints the highest token admitted for each lock.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
@@ -130,7 +130,7 @@ fn marks_of_store(config: &Config, store: &StoreConfig) -> Result<Marks, Failure
     if let Ok(marks) = asked {
         return Ok(marks);
     }
-    let (store, _writer) = Store::open(&store.data).map_err(|error| ServeError::Backend(error.into()))?;
+    let (store, _writer) = Store::open(&store.data).map_err(ServeError::Store)?;
     let marks = store.marks().map_err(unreachable)?.into_iter();
     let mark = |(lock, token): (String, Token)| Carried {
         lock,

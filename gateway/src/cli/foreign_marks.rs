@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use gateway_core::config::{Config, LockService};
+use gateway_core::process::lock_service::Locks;
+use gateway_core::telemetry::findings::Finding;
 use lockd_protocol::types::Token;
 
 use super::{fences, runtime, uninstall};
-use crate::config::{Config, LockService};
-use crate::process::lock_service::Locks;
-use crate::telemetry::findings::Finding;
 
 /// Longest wait for the lock service's newest token.
 const DRAW_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,19 +2,21 @@
 
 use std::path::Path;
 
+use gateway_core::config::{Config, Policy};
+use gateway_core::net::topology;
+use gateway_core::process::server_certificates::require_verified;
+use gateway_core::rules::TableRule;
+use gateway_core::telemetry::advice;
+use gateway_core::telemetry::findings::Finding;
+use gateway_mysql as mysql;
+use gateway_postgres as postgres;
+use gateway_postgres::config::PostgresConfig;
+use gateway_postgres::sql::Options;
+use gateway_redis as redis;
+
 use super::report::{fenced_by, print_findings, print_other_cells};
 use super::{Failure, admin_url, nothing_to_install, output, runtime};
-use crate::backend::mysql;
-use crate::backend::postgres::{self, sql::Options};
-use crate::backend::redis;
-use crate::config::{Config, Policy, PostgresConfig};
-use crate::kinds::AnySection;
-use crate::kinds::KINDS;
-use crate::net::topology;
-use crate::process::server_certificates::require_verified;
-use crate::rules::TableRule;
-use crate::telemetry::advice;
-use crate::telemetry::findings::Finding;
+use crate::kinds::{AnySection, KINDS};
 
 /// Installs the fence in the configured server, or prints the commands that would.
 pub(super) fn run(

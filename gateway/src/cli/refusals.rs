@@ -5,15 +5,15 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use gateway_core::config::{Config, Policy};
+use gateway_core::limits::FENCES_LISTED_MAX;
+use gateway_core::telemetry::{FencedOut, Listed};
+use gateway_postgres::Postgres;
 use serde_json::json;
 
 use super::fences::{ask, at_primary, clients, own_connections};
 use super::{Failure, UNREACHABLE, output};
-use crate::backend::postgres::Postgres;
-use crate::config::{Config, Policy};
 use crate::kinds::KINDS;
-use crate::limits::FENCES_LISTED_MAX;
-use crate::telemetry::{FencedOut, Listed};
 
 /// Prints refusals, the most frequent first.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {

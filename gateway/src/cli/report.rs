@@ -2,13 +2,15 @@
 
 use std::path::Path;
 
+use gateway_core::config::Config;
+use gateway_core::process;
+use gateway_core::telemetry::findings::{Finding, Severity};
+use gateway_http as http;
+use gateway_http::config::HttpConfig;
+use gateway_http::control::{Question, Reply};
+
 use super::{CONFIG, Failure, UNREACHABLE, output, runtime};
-use crate::backend::http;
-use crate::backend::http::control::{Question, Reply};
-use crate::config::{Config, HttpConfig};
 use crate::kinds::KINDS;
-use crate::process;
-use crate::telemetry::findings::{Finding, Severity};
 
 /// Describes the extent of a fence with this number of guard rules.
 pub(super) fn fenced_by(rules: usize) -> String {

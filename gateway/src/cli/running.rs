@@ -3,14 +3,13 @@
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
+use gateway_core::config::Config;
+use gateway_core::process::in_use;
+use gateway_core::telemetry::findings::Finding;
 use lockd_runtime::listen::Address;
 use lockd_runtime::status_socket::{self, Answer, InUse};
 use lockd_runtime::tcp_table;
 use tokio::net::unix::UCred;
-
-use crate::config::Config;
-use crate::process::in_use;
-use crate::telemetry::findings::Finding;
 
 /// The result of the search for a configuration's gateway.
 pub(super) enum Running {

@@ -6,6 +6,7 @@
 //! with the same role.
 
 mod database;
+mod destination;
 mod document;
 mod files;
 mod identity;
@@ -17,6 +18,12 @@ use std::cmp::Ordering;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use gateway_core::config::{Config, machine_role, variable};
+use gateway_core::installed::Installed;
+use gateway_core::process::server_certificates::require_verified;
+use gateway_core::telemetry::findings::Finding;
+use gateway_mysql::config::MysqlConfig;
+use gateway_postgres::sql::Options;
 use lockd_runtime::listen::Address;
 use lockd_runtime::machine::{GATEWAY_CLIENT_CONFIG, Machine};
 
@@ -26,12 +33,7 @@ use self::identity::Identity;
 use self::instance::Instance;
 use self::service::Service;
 use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report, runtime};
-use crate::backend::installed::Installed;
-use crate::backend::postgres::sql::Options;
-use crate::config::{Config, MysqlConfig, machine_role, variable};
 use crate::kinds::KINDS;
-use crate::process::server_certificates::require_verified;
-use crate::telemetry::findings::Finding;
 
 const LISTEN_PORT_DEFAULT: u16 = 6543;
 const METRICS_PORT_DEFAULT: u16 = 9543;

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
+use gateway_core::config::{Config, Upstream};
+use gateway_core::telemetry::findings::Finding;
+use gateway_mysql as mysql;
+use gateway_postgres as postgres;
+use gateway_redis as redis;
+
 use super::report::print_findings;
 use super::{Failure, admin_url, nothing_to_install, output, runtime};
-use crate::backend::mysql;
-use crate::backend::postgres;
-use crate::backend::redis;
-use crate::config::{Config, Upstream};
-use crate::kinds::AnySection;
-use crate::kinds::KINDS;
-use crate::telemetry::findings::Finding;
+use crate::kinds::{AnySection, KINDS};
 
 /// How often the server is asked for connected gateways, and the pause in between. It still lists
 /// a gateway for a moment after its end.

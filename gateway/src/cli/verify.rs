@@ -17,6 +17,7 @@ mod answer;
 mod cell;
 mod connection;
 mod expiry;
+mod limits;
 mod mysql;
 mod postgres;
 mod scratch;
@@ -26,6 +27,7 @@ mod verdict;
 use std::fmt::Display;
 use std::path::PathBuf;
 
+use gateway_core::config::{Endpoint, variable};
 use lockd_client::{Cells, Client, ConfigSource, LockGuard, Mode, Wait, login};
 use lockd_protocol::types::LockName;
 use lockd_runtime::machine::{JOB_CLIENT_CONFIG, Machine};
@@ -35,8 +37,7 @@ use self::connection::Connection;
 use self::url::JobUrl;
 use super::output::say;
 use super::{CONFIG, Failure, UNREACHABLE, runtime};
-use crate::config::{Endpoint, variable};
-use crate::limits::{VERIFY_STEP_TIMEOUT, VERIFY_TTL};
+use crate::cli::verify::limits::{VERIFY_STEP_TIMEOUT, VERIFY_TTL};
 
 #[derive(clap::Args)]
 pub(super) struct VerifyArgs {

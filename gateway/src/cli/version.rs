@@ -2,14 +2,15 @@
 
 use std::sync::LazyLock;
 
+use gateway_core::config::Upstream;
+use gateway_core::process::in_use;
+use gateway_mysql as mysql;
+use gateway_postgres as postgres;
 use lockd_protocol::limits::{CLIENT_PROTOCOL_VERSION, CLIENT_PROTOCOL_VERSION_MAX};
 use lockd_protocol::ticket;
 use lockd_runtime::version;
 
-use crate::backend::{mysql, postgres};
-use crate::config::Upstream;
 use crate::kinds::AnySection;
-use crate::process::in_use;
 
 /// The text of `gateway --version`.
 pub(super) static LONG: LazyLock<String> = LazyLock::new(|| {

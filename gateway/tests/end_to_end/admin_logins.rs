@@ -8,8 +8,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::common::redis::{Client, RedisBed};
-use crate::common::{Database, Fixture, GatewayConfig, certificate, start_tls_server};
+use gateway_fixtures::redis::{Client, RedisBed};
+use gateway_fixtures::{Database, Fixture, GatewayConfig, certificate, start_tls_server};
 
 const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
 

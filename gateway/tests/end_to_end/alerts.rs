@@ -5,14 +5,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use gateway_fixtures::{Bed, GatewayProcess, connect, in_time, start_gateway, until};
 use lockd::dev::DevCell;
 use lockd::init::{InitOptions, init};
 use lockd_client::Client;
 use lockd_testbed::process::Process;
 use lockd_testbed::{Server, free_ports, postgres, prometheus};
 use serde_json::Value;
-
-use crate::common::{Bed, GatewayProcess, connect, in_time, start_gateway, until};
 
 const WRITE: &str = "update free set n = 1";
 

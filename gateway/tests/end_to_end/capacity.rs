@@ -6,13 +6,12 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-
-use crate::common::{
+use gateway_fixtures::metrics::{get, metric};
+use gateway_fixtures::{
     GatewayProcess, in_time, start_with, store_settings, until, write_client_config,
 };
-use crate::monitoring::{get, metric};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 /// Starts a gateway for the embedded store under these flags of `ulimit`.
 fn start(dir: &Path, ulimit: &str, connections: i64) -> GatewayProcess {

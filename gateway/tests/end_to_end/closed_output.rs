@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::{Database, Fixture, run_gateway};
+use gateway_fixtures::{Database, Fixture, run_gateway};
 
 #[tokio::test]
 async fn a_closed_pipe_interrupts_no_command_and_changes_no_exit_code() {

@@ -6,18 +6,17 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use gateway_fixtures::metrics::{get, metric};
+use gateway_fixtures::trial::Trial;
+use gateway_fixtures::{
+    Database, Fixture, GatewayProcess, PATIENCE, connect, run_gateway, start_gateway, start_server,
+    until,
+};
 use lockd::dev::DevCell;
 use lockd::init::{InitOptions, init};
 use lockd_runtime::status_socket::{Answer, ask};
 use lockd_testbed::process::Process;
 use rustix::process::Signal;
-
-use crate::common::trial::Trial;
-use crate::common::{
-    Database, Fixture, GatewayProcess, PATIENCE, connect, run_gateway, start_gateway, start_server,
-    until,
-};
-use crate::monitoring::{get, metric};
 
 /// The job's output.
 const RAN: &str = "the job has run";

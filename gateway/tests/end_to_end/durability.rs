@@ -1,15 +1,13 @@
 //! Compares the application's data with and without the fence, after a restart, a crash and a
 //! failover of each SQL server. Both runs must keep exactly the acknowledged commits.
 
-use gateway::backend;
 use gateway::kinds::AnySection;
+use gateway_fixtures::mysql::{self, is_mysql, run_all};
+use gateway_fixtures::{Connection, Database, Fixture, Running, start_server, tests, until};
 use lockd_testbed::Server;
 use lockd_testbed::mariadb::replication;
 use mysql_async::Row;
 use mysql_async::prelude::Queryable;
-
-use crate::common::mysql::{self, is_mysql, run_all};
-use crate::common::{Connection, Database, Fixture, Running, start_server, tests, until};
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
@@ -47,8 +45,8 @@ async fn the_same_data_is_kept_with_and_without_the_fence(kind: Database) {
     let unfenced = start().await;
     let url = unfenced.admin_url();
     let left = match AnySection::of(&unfenced.config().upstream) {
-        AnySection::Postgres(it) => backend::postgres::uninstall::uninstall(it, Some(&url)).await,
-        AnySection::Mysql(it) => backend::mysql::uninstall::uninstall(it, Some(&url)).await,
+        AnySection::Postgres(it) => gateway_postgres::uninstall::uninstall(it, Some(&url)).await,
+        AnySection::Mysql(it) => gateway_mysql::uninstall::uninstall(it, Some(&url)).await,
         _ => panic!("not an SQL server"),
     };
     assert_eq!(left.unwrap(), []);

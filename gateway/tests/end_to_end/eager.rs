@@ -3,19 +3,20 @@
 
 use std::time::Instant;
 
-use gateway::config::{
-    Config, HttpConfig, LockService, MysqlConfig, PostgresConfig, RedisConfig, StoreConfig,
-};
 use gateway::kinds::KINDS;
-use gateway::process;
-use lockd_client::LockGuard;
-use lockd_testbed::fenced::connect_postgres;
-
-use crate::common::http::{Act, HttpBed, Origin, call, call_until_ready};
-use crate::common::presenting::Presenter;
-use crate::common::{
+use gateway_core::config::{Config, LockService, StoreConfig};
+use gateway_core::process;
+use gateway_fixtures::http::{Act, HttpBed, Origin, call, call_until_ready};
+use gateway_fixtures::presenting::Presenter;
+use gateway_fixtures::{
     Connection, Database, Fixture, LiveCell, Running, in_time, refused, store_settings, until,
 };
+use gateway_http::config::HttpConfig;
+use gateway_mysql::config::MysqlConfig;
+use gateway_postgres::config::PostgresConfig;
+use gateway_redis::config::RedisConfig;
+use lockd_client::LockGuard;
+use lockd_testbed::fenced::connect_postgres;
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 

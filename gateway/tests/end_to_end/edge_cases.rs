@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
+use gateway_fixtures::mysql::MysqlBed;
+use gateway_fixtures::presenting::Presenter;
+use gateway_fixtures::{Bed, Database, Fixture, Running, in_time, tests, until};
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::common::mysql::MysqlBed;
-use crate::common::presenting::Presenter;
-use crate::common::{Bed, Database, Fixture, Running, in_time, tests, until};
 
 /// Tokens that a floating-point or signed number could confuse with their successors.
 const HIGH_TOKENS: [u64; 4] = [(1 << 53) - 1, 1 << 53, (1 << 53) + 1, (1 << 63) - 2];

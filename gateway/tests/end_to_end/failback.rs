@@ -4,13 +4,12 @@
 mod abandoned;
 mod replicas;
 
-use lockd_testbed::{Server, mariadb, postgres};
-use rustix::process::Signal;
-
-use crate::common::presenting::present_in_query;
-use crate::common::{
+use gateway_fixtures::presenting::present_in_query;
+use gateway_fixtures::{
     Connection, Database, Failure, Fixture, LiveCell, Watched, mysql, start_server_with, until,
 };
+use lockd_testbed::{Server, mariadb, postgres};
+use rustix::process::Signal;
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 

@@ -2,14 +2,16 @@
 
 mod records;
 
-use gateway::telemetry::{Consequence, FencedOut, Side};
+use gateway_core::telemetry::{Consequence, FencedOut, Side};
+use gateway_fixtures::mysql::{MysqlBed, number, run_all};
+use gateway_fixtures::presenting::present_in_query;
+use gateway_fixtures::{
+    Connection, Database, Failure, Fixture, Watched, login, tests, ticket, until,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use self::records::for_logins;
-use crate::common::mysql::{MysqlBed, number, run_all};
-use crate::common::presenting::present_in_query;
-use crate::common::{Connection, Database, Failure, Fixture, Watched, login, tests, ticket, until};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 

@@ -5,17 +5,16 @@ mod answers;
 
 use std::time::Duration;
 
-use gateway::limits::ADMISSION_TIMEOUT_DEFAULT;
+use gateway_core::limits::ADMISSION_TIMEOUT_DEFAULT;
+use gateway_fixtures::{
+    Connection, Database, Failure, Fixture, LiveCell, Watched, in_time, start_server, until,
+};
 use lockd_client::LockGuard;
 use lockd_testbed::Server;
 use lockd_testbed::forwarder::Forwarder;
 use rustix::process::Signal;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
-
-use crate::common::{
-    Connection, Database, Failure, Fixture, LiveCell, Watched, in_time, start_server, until,
-};
 
 /// Longer than a probe's lifetime.
 const LAPSE: Duration = Duration::from_millis(1200);

@@ -5,19 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use gateway::backend::mysql::admin::Admin;
-use gateway::config::Config;
-use gateway::config::Policy;
-use gateway::config::PostgresConfig;
-use gateway::telemetry::Telemetry;
+use gateway_core::config::{Config, Policy};
+use gateway_core::telemetry::Telemetry;
+use gateway_fixtures::mysql::MysqlBed;
+use gateway_fixtures::mysql_raw::packet;
+use gateway_fixtures::raw::{msg, query};
+use gateway_fixtures::tamper::{Answer, Tamper, once, without_end};
+use gateway_fixtures::{Bed, Database, Fixture, ticket, until};
+use gateway_mysql::admin::Admin;
+use gateway_postgres::config::PostgresConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
-
-use crate::common::mysql::MysqlBed;
-use crate::common::mysql_raw::packet;
-use crate::common::raw::{msg, query};
-use crate::common::tamper::{Answer, Tamper, once, without_end};
-use crate::common::{Bed, Database, Fixture, ticket, until};
 
 /// A byte count above the most that the gateway's limits and the socket buffers can absorb, over
 /// all of the gateway's attempts.
@@ -119,12 +117,8 @@ async fn endless_scram_rounds_are_refused() {
     let config = bed.parse(&bed.settings().with_url(&url));
     let postgres = config.upstream.get::<PostgresConfig>().unwrap();
     let cell = Arc::new(bed.cell.clone());
-    let gateway = gateway::backend::postgres::Gateway::new(
-        &config,
-        postgres,
-        crate::common::verifier(),
-        cell,
-    );
+    let gateway =
+        gateway_postgres::Gateway::new(&config, postgres, gateway_fixtures::verifier(), cell);
     let error = gateway.unwrap().admin().ping().await.unwrap_err();
     assert!(error.to_string().contains("rounds of SCRAM"), "{error}");
 }

@@ -16,10 +16,11 @@ mod search;
 
 use std::collections::BTreeSet;
 
+use gateway_fixtures::in_time;
+
 use self::actors::{Fault, Marks, Scene, Seen};
 use self::dialect::{Dialect, Link, Mistake};
 use self::search::Search;
-use crate::common::in_time;
 
 const SINGLE: Scene = Scene {
     marks: Marks::Trusted,

@@ -5,13 +5,13 @@ mod servers;
 
 use std::path::PathBuf;
 
+use gateway_fixtures::{
+    Connection, Failure, GatewayProcess, LiveCell, run_gateway, start_gateway, until,
+};
 use lockd_client::LockGuard;
 use rustix::process::Signal;
 
 use self::servers::Servers;
-use crate::common::{
-    Connection, Failure, GatewayProcess, LiveCell, run_gateway, start_gateway, until,
-};
 
 /// A write that no job commits.
 const STALE_WRITE: &[&str] = &["begin", "insert into runs values (0)"];

@@ -1,6 +1,5 @@
 //! The gateway with real lock services: lockd, etcd and ZooKeeper.
 
-pub(crate) mod cell;
 pub(crate) mod etcd;
 pub(crate) mod etcd_guide;
 mod foreign_marks;

@@ -3,13 +3,12 @@
 use std::process::Command;
 use std::time::Duration;
 
-use gateway::limits::HANDSHAKE_TIMEOUT_DEFAULT;
-use rustix::fs::{Mode, OFlags};
-use rustix::process::{Pid, Signal, kill_process};
-
-use crate::common::{
+use gateway_core::limits::HANDSHAKE_TIMEOUT_DEFAULT;
+use gateway_fixtures::{
     Connection, Database, Fixture, GatewayProcess, LiveCell, in_time, start_gateway, until,
 };
+use rustix::fs::{Mode, OFlags};
+use rustix::process::{Pid, Signal, kill_process};
 
 /// Checks the successors of a holder of `job`. `stick` makes that holder's connection survive a
 /// kill, until the returned value is dropped.

@@ -1,5 +1,5 @@
-//! End-to-end tests of the gateway, with real servers, processes and drivers. They are one program,
-//! because separate ones would each have to link all dependencies.
+//! End-to-end tests of the gateway's commands, and the scenarios that several backends share. They
+//! use real servers, processes and drivers. Each backend has further tests in its own directory.
 // Allow `unwrap` in helpers outside test functions too: a panic there fails the calling test.
 #![allow(clippy::unwrap_used)]
 
@@ -7,7 +7,6 @@ mod admin_logins;
 mod alerts;
 mod capacity;
 mod closed_output;
-mod common;
 mod doubts;
 mod durability;
 mod eager;
@@ -16,21 +15,16 @@ mod failback;
 mod fenced_out;
 mod held_sessions;
 mod hostile_server;
-mod http;
 mod interleavings;
 mod life_cycle;
 mod lock_service;
 mod long_rollbacks;
 mod mistakes;
 mod monitoring;
-mod mysql;
 mod passwords;
-mod postgres;
 mod processes;
-mod redis;
 mod refused_connections;
 mod reload;
-mod scenarios;
 mod server_tls;
 mod setup;
 mod slow_checks;

@@ -2,12 +2,11 @@
 
 use std::net::SocketAddr;
 
-use gateway::backend::mysql::check::check;
-use gateway::config::MysqlConfig;
-
-use crate::common::mysql::{is_mysql, require_mariadb};
-use crate::common::redis::{Client, command};
-use crate::common::{Connection, Database, Fixture, connect, start_gateway};
+use gateway_fixtures::mysql::{is_mysql, require_mariadb};
+use gateway_fixtures::redis::{Client, command};
+use gateway_fixtures::{Connection, Database, Fixture, connect, start_gateway};
+use gateway_mysql::check::check;
+use gateway_mysql::config::MysqlConfig;
 
 const WRITE: &str = "insert into free (id) values (77)";
 const WRITES: &str = "select count(*) from free where id = 77";

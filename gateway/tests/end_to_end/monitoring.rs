@@ -5,20 +5,20 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use gateway::backend::postgres::install;
-use gateway::config::Config;
-use gateway::config::PostgresConfig;
 use gateway::kinds::KINDS;
-use gateway::process;
+use gateway_core::config::Config;
+use gateway_core::process;
+use gateway_fixtures::metrics::{get, metric};
+use gateway_fixtures::redis::RedisBed;
+use gateway_fixtures::{
+    Connection, Database, Fixture, GatewayConfig, PATIENCE, in_time, store_settings, ticket,
+};
+use gateway_postgres::config::PostgresConfig;
+use gateway_postgres::install;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixStream};
 use tokio::task::JoinHandle;
-
-use crate::common::redis::RedisBed;
-use crate::common::{
-    Connection, Database, Fixture, GatewayConfig, PATIENCE, in_time, store_settings, ticket,
-};
 
 /// The name under which PostgreSQL's clients find a socket for the port 6543.
 const POSTGRES_SOCKET: &str = ".s.PGSQL.6543";
@@ -47,23 +47,6 @@ pub(crate) fn to_mysql_socket(fixture: &Fixture) -> GatewayConfig {
 /// Returns the address of a PostgreSQL socket in a URL.
 fn socket_address(dir: &Path, port: u16) -> String {
     format!("{}:{port}", dir.display()).replace('/', "%2F")
-}
-
-pub(crate) async fn get(dir: &Path, path: &str) -> String {
-    let mut stream = UnixStream::connect(dir.join("metrics")).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
-}
-
-/// Returns the value of the metric with this name and these labels.
-pub(crate) fn metric(metrics: &str, name: &str, labels: &str) -> f64 {
-    let mut lines = metrics.lines();
-    let line = lines.find(|line| line.starts_with(name) && line.contains(labels));
-    let line = line.unwrap_or_else(|| panic!("no {name} with {labels} in {metrics}"));
-    line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
 /// Connects over the gateway's socket, with a start-up ticket for `orders/1` if a token is given.
@@ -227,7 +210,7 @@ async fn http_refusals_are_counted_and_attributed() {
     ));
     for (settings, path) in [(store, "/kv/o"), (http, "/o")] {
         let dir = tempfile::tempdir().unwrap();
-        crate::common::write_client_config(&dir.path().join("client.toml"));
+        gateway_fixtures::write_client_config(&dir.path().join("client.toml"));
         let serving = serve(dir.path(), &on_sockets(settings, "listen")).await;
         let mut client = UnixStream::connect(dir.path().join("listen"))
             .await

@@ -6,9 +6,9 @@ mod remote_redis_clients;
 
 use std::fs;
 
-use crate::common::mysql::{MysqlBed, run};
-use crate::common::presenting::Presenter;
-use crate::common::{Database, Fixture, GatewayConfig, run_gateway};
+use gateway_fixtures::mysql::{MysqlBed, run};
+use gateway_fixtures::presenting::Presenter;
+use gateway_fixtures::{Database, Fixture, GatewayConfig, run_gateway};
 
 /// Changes the password in the file and in the server between two admissions. `disconnect` must end
 /// the gateway's own connections.

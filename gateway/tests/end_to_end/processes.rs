@@ -2,15 +2,14 @@
 
 use std::process::Command;
 
+use gateway_fixtures::raw::query;
+use gateway_fixtures::{
+    Bed, Connection, Database, Fixture, GatewayConfig, Watched, connect, gateway, granted, refused,
+    run_gateway, start_server, ticket, try_connect, until,
+};
 use lockd_testbed::Server;
 use rustix::process::Signal;
 use tokio_postgres::NoTls;
-
-use crate::common::raw::query;
-use crate::common::{
-    Bed, Connection, Database, Fixture, GatewayConfig, Watched, connect, granted, refused,
-    run_gateway, start_server, ticket, try_connect, until,
-};
 
 const WRITE: &str = "update orders set v = 'old' where id = 1";
 
@@ -145,10 +144,6 @@ async fn blocking_prepared_transaction_is_awaited_and_named() {
     let mut other = waiting.await.unwrap().unwrap();
     other.run("update orders set v = 'new' where id = 1").await;
     assert_eq!(bed.value("orders").await, "new");
-}
-
-pub(crate) fn gateway(bed: &Bed, arguments: &[&str]) -> (Option<i32>, String) {
-    run_gateway(arguments, &bed.dir.path().join("gateway.toml"))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,8 @@ mod hung;
 #[cfg(target_os = "linux")]
 mod idle;
 
-use crate::common::redis::{Client, RedisBed};
-use crate::common::{Database, Fixture, GatewayConfig, Watched, until};
+use gateway_fixtures::redis::{Client, RedisBed};
+use gateway_fixtures::{Database, Fixture, GatewayConfig, Watched, until};
 
 /// More sessions than the gateway has connections for admissions.
 const SESSIONS: u64 = 6;
@@ -120,7 +120,7 @@ async fn a_full_redis_serves_its_open_connections() {
             let mut refused = Client::connect(gateway.address).await;
             assert_ne!(refused.ask(&["AUTH", "app", "app"]).await, "+OK");
             // A refused client makes the gateway probe the server over a new connection.
-            tokio::time::sleep(gateway::limits::SURVEY_PAUSE_MIN).await;
+            tokio::time::sleep(gateway_core::limits::SURVEY_PAUSE_MIN).await;
             write_as_holder(&mut holder, token).await;
         }
         assert!(gateway.is_ready().await);

@@ -4,16 +4,15 @@ use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 
-use lockd_runtime::status_socket::{self, Answer};
-use mysql_async::prelude::Queryable;
-use rustix::process::Signal;
-
-use crate::common::raw::query;
-use crate::common::redis::{ROOT, RedisBed};
-use crate::common::{
+use gateway_fixtures::raw::query;
+use gateway_fixtures::redis::{ROOT, RedisBed};
+use gateway_fixtures::{
     Bed, Database, Fixture, Watched, http, in_time, mysql, present, refused, run_gateway,
     start_with, store_settings, ticket, try_connect, until,
 };
+use lockd_runtime::status_socket::{self, Answer};
+use mysql_async::prelude::Queryable;
+use rustix::process::Signal;
 
 const WRITE: &str = "update orders set v = 'old' where id = 1";
 
@@ -160,7 +159,7 @@ async fn a_systemd_restart_loses_no_client_or_transaction() {
     let (database, address) = (bed.database.clone(), first.address);
     let waiting = tokio::spawn(async move {
         let parameters = [("user", "app"), ("database", database.as_str())];
-        crate::common::raw::Raw::connect(address, &parameters).await
+        gateway_fixtures::raw::Raw::connect(address, &parameters).await
     });
     let said = busy.outcome(&query("commit"), 1).await;
     assert_eq!(said, ["done COMMIT"]);

@@ -12,19 +12,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gateway::config::TlsFiles;
-use rustix::process::Signal;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpListener;
-
-use crate::common::http::{Raw, request};
-use crate::common::mysql::is_mysql;
-use crate::common::presenting::present_in_query;
-use crate::common::redis::RedisBed;
-use crate::common::{
+use gateway_core::config::TlsFiles;
+use gateway_fixtures::http::{Raw, request};
+use gateway_fixtures::mysql::is_mysql;
+use gateway_fixtures::presenting::present_in_query;
+use gateway_fixtures::redis::RedisBed;
+use gateway_fixtures::{
     Database, Fixture, GatewayConfig, Watched, certificate, in_time, run_gateway, start_tls_server,
     store_settings, ticket, until,
 };
+use rustix::process::Signal;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
 
 const VERIFIED: &str =
     "tls = 'verify-full'\nca = 'ca.pem'\ncertificate = 'own.pem'\nkey = 'own.key'";
@@ -95,7 +94,7 @@ fn give_identity(dir: &Path, files: &TlsFiles) {
 
 async fn until_readiness(gateway: &Watched, parts: &[&str]) {
     let mut page = String::new();
-    let waiting = tokio::time::timeout(crate::common::PATIENCE, async {
+    let waiting = tokio::time::timeout(gateway_fixtures::PATIENCE, async {
         while !parts.iter().all(|part| page.contains(part)) {
             tokio::time::sleep(Duration::from_millis(200)).await;
             page = gateway.page("/readyz").await;
@@ -181,7 +180,7 @@ async fn redis_is_followed_to_a_new_authority() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_http_server_is_followed_to_a_new_authority() {
     let generations = Generations::new();
-    let accepting = |files| gateway::net::tls::acceptor(files, &[]).unwrap();
+    let accepting = |files| gateway_core::net::tls::acceptor(files, &[]).unwrap();
     let (current, watched) = tokio::sync::watch::channel(accepting(&generations.old));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());

@@ -10,8 +10,9 @@ mod hosted;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+use gateway_fixtures::{Database, GatewayConfig};
+
 use self::fleet::{ADMIN_PASSWORD, Fleet, Machine};
-use crate::common::{Database, GatewayConfig};
 
 #[test]
 fn machines_share_a_fence_in_postgres() {

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
+use gateway_fixtures::{Connection, Database, Fixture, LiveCell, Watched, until};
 use lockd_testbed::forwarder::Forwarder;
-
-use crate::common::{Connection, Database, Fixture, LiveCell, Watched, until};
 
 /// More than half of a probe's lifetime, so that only overlapping probes keep a term.
 const SLOW: Duration = Duration::from_millis(460);

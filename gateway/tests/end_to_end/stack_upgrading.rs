@@ -13,6 +13,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, ScopedJoinHandle};
 
+use gateway_fixtures::released::Program;
+use gateway_fixtures::{GatewayConfig, PATIENCE, connect, start_server, try_connect, until};
 use lockd::init::CellLayout;
 use lockd_client::ClientConfig;
 use lockd_protocol::NodeId;
@@ -22,9 +24,6 @@ use lockd_testbed::process::Process;
 use rustix::process::Signal;
 use tokio::runtime::Builder;
 use tokio_postgres::Client;
-
-use crate::common::released::Program;
-use crate::common::{GatewayConfig, PATIENCE, connect, start_server, try_connect, until};
 
 /// The number of handovers of each lock after each step of the upgrade.
 const HANDOVERS: u64 = 3;

@@ -7,8 +7,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gateway::config::Config;
-use gateway::limits::{ADMIN_CALL_TIMEOUT, HANDSHAKE_TIMEOUT_DEFAULT};
+use gateway_core::config::Config;
+use gateway_core::limits::{ADMIN_CALL_TIMEOUT, HANDSHAKE_TIMEOUT_DEFAULT};
+use gateway_fixtures::mysql::is_mysql;
+use gateway_fixtures::presenting::present_in_query;
+use gateway_fixtures::stall::Stall;
+use gateway_fixtures::{
+    Database, Failure, Fixture, GatewayConfig, LiveCell, Running, Watched, in_time, login, until,
+};
 use lockd_testbed::forwarder::Forwarder;
 use lockd_testbed::{Frozen, free_address};
 use rustix::process::Signal;
@@ -17,12 +23,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use self::scripted_cell::ScriptedCell;
-use crate::common::mysql::is_mysql;
-use crate::common::presenting::present_in_query;
-use crate::common::stall::Stall;
-use crate::common::{
-    Database, Failure, Fixture, GatewayConfig, LiveCell, Running, Watched, in_time, login, until,
-};
 
 /// The timeouts in [`serve`].
 const ADMISSION: Duration = Duration::from_secs(6);
@@ -56,7 +56,7 @@ async fn serve(fixture: &Fixture, server: SocketAddr, change: fn(&mut Config)) -
     let mut config = fixture.parse(&settings(fixture, server));
     (config.admission_timeout, config.handshake_timeout) = (ADMISSION, HANDSHAKE);
     change(&mut config);
-    crate::common::serve(&config, Arc::new(ScriptedCell::default())).await
+    gateway_fixtures::serve(&config, Arc::new(ScriptedCell::default())).await
 }
 
 /// Logs in, and runs a query.

@@ -7,32 +7,25 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gateway::backend::store::engine::Store;
-use gateway::backend::store::http::{Service, serve};
-use gateway::backend::store::sweeping::Sweeping;
-use gateway::config::Policy;
-use gateway::lock_service::StaticCell;
-use gateway::rules::{KeyRules, LockPattern};
-use gateway::telemetry::Telemetry;
+use gateway_core::config::Policy;
+use gateway_core::lock_service::StaticCell;
+use gateway_core::rules::{KeyRules, LockPattern};
+use gateway_core::store::engine::Store;
+use gateway_core::store::http::{Service, serve};
+use gateway_core::store::sweeping::Sweeping;
+use gateway_core::telemetry::Telemetry;
+use gateway_fixtures::{
+    granted, in_time, start_with, store_settings, sweeping, ticket, until, verifier,
+    write_client_config,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::store_settings;
-use crate::common::{granted, in_time, start_with, ticket, until, verifier, write_client_config};
-
 struct Server {
     addr: SocketAddr,
     _dir: TempDir,
-}
-
-pub(crate) fn sweeping(cell: StaticCell, interval: Option<Duration>) -> Sweeping {
-    Sweeping {
-        cell: Arc::new(cell),
-        interval,
-        timeout: Duration::from_secs(60),
-    }
 }
 
 async fn start(rules: KeyRules) -> Server {

@@ -4,8 +4,9 @@ mod billing;
 
 use std::time::{Duration, Instant};
 
+use gateway_fixtures::until;
+
 use self::billing::{Billing, Fault, INVOICES, TTL};
-use crate::common::until;
 
 /// The time beyond the TTL within which the manual promises the next attempt.
 const TAKEOVER_MAX: Duration = Duration::from_secs(15);

@@ -12,15 +12,14 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs, thread};
 
-use lockd_testbed::Server;
-use lockd_testbed::process::Process;
-use tempfile::TempDir;
-
-use crate::common::production::{
+use gateway_fixtures::production::{
     JOB, Site, cell_commands, cron_command, crontab_variables, gateway_commands, printed, programs,
     retry,
 };
-use crate::common::{Database, PATIENCE};
+use gateway_fixtures::{Database, PATIENCE};
+use lockd_testbed::Server;
+use lockd_testbed::process::Process;
+use tempfile::TempDir;
 
 /// The variable that tells a test that it runs in its own namespaces.
 const INSIDE: &str = "LOCKD_TEST_IN_NAMESPACES";

@@ -8,15 +8,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use gateway_fixtures::mysql::is_mysql;
+use gateway_fixtures::production::{programs, search_path};
+use gateway_fixtures::{
+    Database, GatewayConfig, GatewayProcess, PATIENCE, run_gateway, start_gateway,
+};
 use lockd_testbed::process::Process;
 use lockd_testbed::{Server, mariadb, postgres};
 use tempfile::TempDir;
-
-use crate::common::mysql::is_mysql;
-use crate::common::production::{programs, search_path};
-use crate::common::{
-    Database, GatewayConfig, GatewayProcess, PATIENCE, run_gateway, start_gateway,
-};
 
 const PASSED: &str = "verified: a login with this URL is fenced";
 

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use gateway::config::{Config, Kinds};
-use gateway::process::{ServeError, serve};
+use gateway_core::config::{Config, Kinds};
+use gateway_core::process::{ServeError, serve};
 use lockd_harness::keeper::{self, Kept, Timeouts};
 use lockd_harness::program::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
 use lockd_harness::terminal::print_line;

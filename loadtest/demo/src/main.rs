@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use gateway::backend::store;
-use gateway::config::Kinds;
+use gateway_core::config::Kinds;
+use gateway_core::store;
 use lockd_demo::command::{self, Role};
 use lockd_demo::stage::Embedded;
 use lockd_features as _;

@@ -9,9 +9,9 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use gateway::config::Config;
 use gateway::kinds::KINDS;
-use gateway::process;
+use gateway_core::config::Config;
+use gateway_core::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
 use lockd_testbed::fenced::GatewayConfig;

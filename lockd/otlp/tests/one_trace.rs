@@ -3,7 +3,6 @@
 //! subscriber.
 #![allow(clippy::unwrap_used)]
 
-use gateway::kinds::KINDS;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -23,6 +22,8 @@ use prost::Message as _;
 use tokio::net::{TcpListener, TcpStream};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
+
+static KINDS: gateway_core::config::Kinds = &[&gateway_core::store::KIND];
 
 type Spans = Arc<Mutex<Vec<Span>>>;
 
@@ -88,8 +89,8 @@ async fn spans_of_one_grant_form_one_trace() {
         cell.gateway_config()
     );
     let config_of_gateway =
-        gateway::config::Config::parse(&dir.path().join("a.toml"), &text, KINDS);
-    let (gateway, serving) = gateway::process::bind(&config_of_gateway.unwrap())
+        gateway_core::config::Config::parse(&dir.path().join("a.toml"), &text, KINDS);
+    let (gateway, serving) = gateway_core::process::bind(&config_of_gateway.unwrap())
         .await
         .unwrap();
     tokio::spawn(serving);

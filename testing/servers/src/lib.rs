@@ -14,6 +14,7 @@
 //! - [`faketime`]: the library that gives a process a false clock.
 //! - [`free_ports`]: ports that no other test takes while their server is down.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
+//! - [`fuzz`]: replays the corpus of the gateway's fuzz targets.
 //! - [`manual`]: the manual's code blocks, which tests run against these servers.
 //!
 //! No published crate depends on this one except for its tests.
@@ -26,6 +27,7 @@ pub mod fenced;
 #[cfg(target_os = "linux")]
 pub mod forwarder;
 mod frozen;
+pub mod fuzz;
 pub mod manual;
 pub mod mariadb;
 pub mod nginx;

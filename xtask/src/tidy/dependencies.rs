@@ -65,7 +65,7 @@ const ALLOWED: &[Allowed] = &[
         package: "lockd-otlp",
         on: &["lockd-protocol"],
         // The tests of tracing need the packages that emit spans.
-        tests_on: &["lockd", "lockd-client", "gateway"],
+        tests_on: &["lockd", "lockd-client", "gateway-core"],
     },
     allowed(
         "lockd-testkit",
@@ -85,6 +85,76 @@ const ALLOWED: &[Allowed] = &[
     allowed("lockd-origin", &["lockd-protocol"]),
     allowed("lockd-fence", &["planted", "lockd-protocol"]),
     Allowed {
+        package: "gateway-core",
+        on: &[
+            "lockd-client",
+            "lockd-fence",
+            "lockd-origin",
+            "lockd-protocol",
+            "lockd-runtime",
+            "lockd-server",
+        ],
+        tests_on: &["lockd-testbed"],
+    },
+    Allowed {
+        package: "gateway-redis",
+        on: &[
+            "gateway-core",
+            "lockd-client",
+            "lockd-fence",
+            "lockd-protocol",
+        ],
+        tests_on: &["lockd-testbed"],
+    },
+    Allowed {
+        package: "gateway-http",
+        on: &[
+            "gateway-core",
+            "lockd-fence",
+            "lockd-origin",
+            "lockd-protocol",
+            "lockd-runtime",
+        ],
+        tests_on: &["lockd-testbed"],
+    },
+    Allowed {
+        package: "gateway-mysql",
+        on: &[
+            "gateway-core",
+            "lockd-fence",
+            "lockd-protocol",
+            "lockd-runtime",
+        ],
+        tests_on: &["lockd-testbed"],
+    },
+    Allowed {
+        package: "gateway-postgres",
+        on: &[
+            "gateway-core",
+            "lockd-client",
+            "lockd-fence",
+            "lockd-protocol",
+            "lockd-runtime",
+        ],
+        tests_on: &["lockd-testbed"],
+    },
+    Allowed {
+        package: "gateway-fixtures",
+        on: &[
+            "gateway",
+            "gateway-core",
+            "gateway-http",
+            "gateway-mysql",
+            "gateway-postgres",
+            "gateway-redis",
+            "lockd",
+            "lockd-client",
+            "lockd-protocol",
+            "lockd-testbed",
+        ],
+        tests_on: &[],
+    },
+    Allowed {
         package: "gateway",
         on: &[
             "lockd-protocol",
@@ -93,18 +163,31 @@ const ALLOWED: &[Allowed] = &[
             "lockd-otlp",
             "lockd-runtime",
             "lockd-server",
+            "gateway-core",
+            "gateway-redis",
+            "gateway-http",
+            "gateway-mysql",
+            "gateway-postgres",
             "lockd-fence",
             "lockd-origin",
         ],
         // The gateway's tests need these packages to start cells and databases.
-        tests_on: &["lockd", "lockd-features", "lockd-testbed"],
+        tests_on: &[
+            "gateway-fixtures",
+            "lockd",
+            "lockd-features",
+            "lockd-testbed",
+        ],
     },
     allowed(
         "lockd-features",
         &["lockd", "lockd-client", "lockd-session", "lockd-testbed"],
     ),
     allowed("lockd-models", &["paxos"]),
-    allowed("lockd-testbed", &["lockd-client", "lockd-server"]),
+    allowed(
+        "lockd-testbed",
+        &["lockd-client", "lockd-protocol", "lockd-server"],
+    ),
     allowed(
         "lockd-sim",
         &[
@@ -122,7 +205,7 @@ const ALLOWED: &[Allowed] = &[
         &[
             "lockd-client",
             "lockd-server",
-            "gateway",
+            "gateway-core",
             "lockd-features",
             "lockd-harness",
             "lockd-testbed",
@@ -138,6 +221,10 @@ const ALLOWED: &[Allowed] = &[
             "lockd-runtime",
             "lockd",
             "gateway",
+            "gateway-core",
+            "gateway-redis",
+            "gateway-mysql",
+            "gateway-postgres",
             "lockd-harness",
             "lockd-models",
             "lockd-testbed",

@@ -1,10 +1,11 @@
 //! Compares `--admin` with the nodes of a Redis deployment, which only Sentinel may know.
 
+use gateway_core::net::tasks::Runtime;
+use gateway_core::net::upstream::{CallError, InstallError};
+use gateway_redis::config::RedisConfig;
+use gateway_redis::{primary, support};
+
 use super::require_one_of;
-use crate::backend::redis::{primary, support};
-use crate::config::RedisConfig;
-use crate::net::tasks::Runtime;
-use crate::net::upstream::{CallError, InstallError};
 
 /// Fails unless the URL names one of the nodes, or one of their Sentinels.
 pub(super) fn require_node(url: &str, config: &RedisConfig) -> Result<(), InstallError> {

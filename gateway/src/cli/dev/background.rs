@@ -6,6 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use gateway_core::config::Config;
+use gateway_core::net::tasks;
+use gateway_core::process::{self, Ends};
 use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, lookup_host};
@@ -14,9 +17,6 @@ use super::database::Database;
 use super::directory::{self, DRILL_SOCKET, LOG, Server, State};
 use super::{control, failed, handshake};
 use crate::cli::{CONFIG, Failure, UNREACHABLE, output, runtime};
-use crate::config::Config;
-use crate::net::tasks;
-use crate::process::{self, Ends};
 
 /// Runs this command again in a process of its own, and returns when that process serves clients.
 pub(super) fn start(listen: SocketAddr) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! The connection settings with which a background gateway serves the requests of a drill.
 
-use crate::config::{MysqlConfig, PostgresConfig};
+use gateway_mysql::config::MysqlConfig;
+use gateway_postgres::config::PostgresConfig;
 
 /// The database behind a background gateway, with the login of its administrator.
 #[derive(Clone)]

@@ -3,12 +3,13 @@
 
 use std::net::SocketAddr;
 
-use crate::backend::postgres::wire::upstream;
+use gateway_core::config::{Config, Upstream, UpstreamTls};
+use gateway_core::process::ServeError;
+use gateway_core::process::server_certificates::require_verified;
+use gateway_postgres::wire::upstream;
+
 use crate::cli::{CONFIG, Failure, UNREACHABLE, runtime};
-use crate::config::{Config, Upstream, UpstreamTls};
 use crate::kinds::AnySection;
-use crate::process::ServeError;
-use crate::process::server_certificates::require_verified;
 
 /// Fails if a remote server cannot be verified, and its URL does not ask for less.
 pub(super) fn require_verified_server(config: &Config) -> Result<(), Failure> {

@@ -2,10 +2,9 @@
 
 use std::io;
 
+use gateway_postgres::wire::messages::{backend, message};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-
-use crate::backend::postgres::wire::messages::{backend, message};
 
 /// The length of a request for encryption, which is answered by a single byte. `gateway dev` has no
 /// certificate, and so declines.

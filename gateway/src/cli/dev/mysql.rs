@@ -5,16 +5,17 @@
 
 use std::net::SocketAddr;
 
+use gateway_core::config::UpstreamTls;
+use gateway_mysql::administrator::account;
+use gateway_mysql::config::{MysqlConfig, MysqlUrl};
+use gateway_mysql::{connection, install, survey};
 use lockd_protocol::types::Token;
 use mysql_async::prelude::{FromRow, Queryable as _};
 use mysql_async::{Conn, OptsBuilder, Row};
 
 use super::failed;
 use super::origin::{Existing, Origin};
-use crate::backend::mysql::administrator::account;
-use crate::backend::mysql::{connection, install, survey};
 use crate::cli::{CONFIG, Failure, output, report, runtime};
-use crate::config::{MysqlConfig, MysqlUrl, UpstreamTls};
 
 /// The gateway's own account.
 pub(super) const ACCOUNT: &str = "fence_dev";

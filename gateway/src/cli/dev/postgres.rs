@@ -2,18 +2,19 @@
 
 use std::net::SocketAddr;
 
+use gateway_core::config::UpstreamTls;
+use gateway_core::net::tasks;
+use gateway_postgres::check::before_install;
+use gateway_postgres::config::PostgresConfig;
+use gateway_postgres::install::administrator;
+use gateway_postgres::sql::{OF_TRIAL, Options};
 use lockd_protocol::types::Token;
 use tokio_postgres::NoTls;
 
 use super::failed;
 use super::origin::{Existing, Origin};
-use crate::backend::postgres::check::before_install;
-use crate::backend::postgres::install::administrator;
-use crate::backend::postgres::sql::{OF_TRIAL, Options};
 use crate::cli::install::into_postgres;
 use crate::cli::{Failure, output, runtime};
-use crate::config::{PostgresConfig, UpstreamTls};
-use crate::net::tasks;
 
 /// Finds out whether the fence is a trial's or missing, whether it serves the role of another
 /// gateway, and whether it guards a table. Before revision 7 a trial left no label, and can only be

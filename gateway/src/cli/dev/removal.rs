@@ -1,9 +1,10 @@
 //! Decides whether `gateway dev --uninstall` may remove a server's fence.
 
+use gateway_core::config::Upstream;
+
 use super::origin::{Origin, refusal};
 use super::{mysql, postgres};
 use crate::cli::{Failure, uninstall};
-use crate::config::Upstream;
 use crate::kinds::AnySection;
 
 /// Fails unless the fence belongs to a trial that has ended. `upstream` has the administrator's

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::Duration;
 
+use gateway_core::net::authentications;
+use gateway_mysql::connection;
+use gateway_postgres::install::administrator;
 use mysql_async::prelude::{FromRow, Queryable as _};
 use mysql_async::{Conn, Row};
 use serde::{Deserialize, Serialize};
@@ -14,9 +17,6 @@ use tokio_postgres::error::SqlState;
 
 use super::database::Database;
 use super::postgres::describe;
-use crate::backend::mysql::connection;
-use crate::backend::postgres::install::administrator;
-use crate::net::authentications;
 
 /// The pause between two counts of the logins. PostgreSQL 14 may report a login 0.5 s late.
 const COUNT_PAUSE: Duration = Duration::from_millis(600);

@@ -9,6 +9,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gateway_core::config::UpstreamTls;
+use gateway_core::net::tls::OwnCertificate;
+use gateway_core::net::upstream::Target;
+use gateway_core::net::wire::Location;
+use gateway_mysql::wire::command::{self, PING, PREPARE, QUERY};
+use gateway_mysql::wire::handshake::{self, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
+use gateway_mysql::wire::packet::{self, Fields, HEADER_BYTES, Header};
+use gateway_mysql::wire::response::{Dialect, Response, Taken};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
 };
@@ -21,14 +29,6 @@ use self::dialog::{Dialog, Outcome, PROBE};
 use self::request::{Request, Statement};
 use super::ledger::{Answer, LOGIN, Ledger};
 use super::tap::{Observer, Sent};
-use crate::backend::mysql::wire::command::{self, PING, PREPARE, QUERY};
-use crate::backend::mysql::wire::handshake::{self, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
-use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header};
-use crate::backend::mysql::wire::response::{Dialect, Response, Taken};
-use crate::config::UpstreamTls;
-use crate::net::tls::OwnCertificate;
-use crate::net::upstream::Target;
-use crate::net::wire::Location;
 
 /// The longest message, which is the highest `max_allowed_packet`, and its headers.
 const MESSAGE_BYTES_MAX: usize = (1 << 30) + 1024;

@@ -14,10 +14,11 @@ use tokio::sync::{Mutex, Notify, oneshot};
 use self::dialog::Dialog;
 #[cfg(test)]
 pub(super) use self::sql::tokens;
+use gateway_postgres::wire::messages::{HEADER_BYTES, c_string, frontend, message};
+use gateway_postgres::wire::startup::Startup;
+
 use super::ledger::{Ledger, Lock, Period};
 use super::tap::{Observer, Sent};
-use crate::backend::postgres::wire::messages::{HEADER_BYTES, c_string, frontend, message};
-use crate::backend::postgres::wire::startup::Startup;
 use crate::cli::dev::handshake::{read_message, relay_authentication, relay_startup};
 
 /// Relays a connection until the gateway closes it.

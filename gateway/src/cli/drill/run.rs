@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use gateway_core::net::tasks::SpawnBoxed as _;
 use lockd_client::Client;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
@@ -25,7 +26,6 @@ use super::sockets::Socket;
 use super::tap::{Held, Observer, Report};
 use super::{mysql, postgres};
 use crate::cli::dev::directory::{Server, State};
-use crate::net::tasks::SpawnBoxed as _;
 
 /// The longest wait for processes that outlive the command. Harmless ones, such as Python's
 /// resource tracker, can take more than a second.

@@ -1,21 +1,25 @@
 //! The steps of `gateway setup` that differ between the servers, and remedies for their failures.
 
+use gateway_core::config::Config;
+use gateway_core::installed::{Installed, Unfit};
+use gateway_core::limits::ADMIN_CALL_TIMEOUT;
+use gateway_core::net::topology::{self, Topology};
+use gateway_core::net::upstream::{CallError, InstallError};
+use gateway_core::telemetry::findings::Finding;
+use gateway_mysql as mysql;
+use gateway_mysql::administrator::{DENIED, UNTRUSTED_CREATOR};
+use gateway_mysql::config::MysqlConfig;
+use gateway_mysql::connection::INSECURE_TRANSPORT;
+use gateway_mysql::survey::JobTls;
+use gateway_postgres as postgres;
+use gateway_postgres::config::PostgresConfig;
+use gateway_postgres::sql::Options;
+use gateway_postgres::wire::upstream::NO_TLS_ADVICE;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{FURTHER_DATABASE, SECOND_WAY, unusable};
-use crate::backend::installed::{Installed, Unfit};
-use crate::backend::mysql::administrator::{DENIED, UNTRUSTED_CREATOR};
-use crate::backend::mysql::connection::INSECURE_TRANSPORT;
-use crate::backend::mysql::{self, survey::JobTls};
-use crate::backend::postgres::wire::upstream::NO_TLS_ADVICE;
-use crate::backend::postgres::{self, sql::Options};
 use crate::cli::{CHECK_FAILED, Failure, runtime};
-use crate::config::{Config, MysqlConfig, PostgresConfig};
 use crate::kinds::AnySection;
-use crate::limits::ADMIN_CALL_TIMEOUT;
-use crate::net::topology::{self, Topology};
-use crate::net::upstream::{CallError, InstallError};
-use crate::telemetry::findings::Finding;
 
 /// The characters of a database's or user's name that a URL encodes.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
@@ -271,7 +275,7 @@ impl<'a> Database<'a> {
     /// Tries the gateway's login at the primary.
     pub(super) fn log_in(&self) -> Result<(), Failure> {
         self.call(async {
-            if let Some(servers) = self.config.upstream.topology() {
+            if let Some(servers) = topology::of(&self.config.upstream) {
                 let primary = topology::find(&servers).await?;
                 let connected = tokio::time::timeout(ADMIN_CALL_TIMEOUT, servers.connect(&primary));
                 connected.await.unwrap_or(Err(CallError::Timeout))?;

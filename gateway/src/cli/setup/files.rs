@@ -5,6 +5,9 @@ use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
+use gateway_core::config::{Config, Policy, machine_role};
+use gateway_core::net::tls::credentials;
+use gateway_core::telemetry::findings::Finding;
 use lockd_client::Cells;
 use lockd_runtime::files;
 use lockd_runtime::machine::{Account, CONFIG_DIR, GATEWAY_CLIENT_CONFIG, Machine, cannot, quoted};
@@ -14,11 +17,9 @@ use super::database::Database;
 use super::instance::{self, Instance};
 use super::{FURTHER_DATABASE, SECOND_WAY, SetupArgs, document, unusable};
 use crate::cli::report::print_findings;
+use crate::cli::setup::destination::Destination;
 use crate::cli::{Failure, admin_url};
-use crate::config::{Config, Destination, Policy, machine_role};
 use crate::kinds::KINDS;
-use crate::net::tls::credentials;
-use crate::telemetry::findings::Finding;
 
 /// The files as they will be.
 pub(super) struct Files {

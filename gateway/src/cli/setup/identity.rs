@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
+use gateway_core::config::LockService;
+use gateway_core::telemetry::readiness::PROBED_LOCK;
 use lockd_client::{Cells, Client, ErrorKind, QueryError};
 
 use super::unusable;
 use crate::cli::{Failure, report, rights, runtime};
-use crate::config::LockService;
-use crate::telemetry::readiness::PROBED_LOCK;
 
 /// The outcome of an attempt that the cell has not refused.
 pub(super) enum Identity {

@@ -4,6 +4,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use gateway_core::config::Config;
+use gateway_core::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
+use gateway_core::process::in_use;
 use lockd_runtime::machine::{Account, Machine};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::unix::UCred;
@@ -13,9 +16,6 @@ use super::unusable;
 use super::verdict::{self, Expected, Reload, Verdict};
 use crate::cli::running::Running;
 use crate::cli::{Failure, output, runtime};
-use crate::config::Config;
-use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
-use crate::process::in_use;
 
 /// The longest wait for a gateway to work. It outlasts the next periodic check, if that is quick.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);

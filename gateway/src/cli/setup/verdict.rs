@@ -2,13 +2,13 @@
 
 use std::fmt::Display;
 
+use gateway_core::config::Config;
+use gateway_core::process::in_use;
 use lockd_runtime::status_socket::InUse;
 use tokio::net::unix::UCred;
 
 use crate::cli::running::{Running, pending_restart};
 use crate::cli::{CHECK_FAILED, CONFIG, Failure, UNREACHABLE};
-use crate::config::Config;
-use crate::process::in_use;
 
 /// The state that the gateway should reach.
 pub(super) struct Expected<'a> {

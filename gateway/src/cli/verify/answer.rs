@@ -1,6 +1,6 @@
 //! The results of a login or query, in the same terms for both kinds of server.
 
-use crate::fence::refusal::FENCE_NEEDS;
+use lockd_fence::refusal::FENCE_NEEDS;
 
 /// A failed login or query.
 #[derive(Debug, thiserror::Error)]

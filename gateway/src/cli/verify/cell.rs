@@ -12,7 +12,7 @@ use lockd_protocol::limits::JOBS_MAX;
 use tokio::task::JoinSet;
 
 use super::expiry;
-use crate::limits::{VERIFY_NODE_SILENCE, VERIFY_NODE_TIMEOUT};
+use crate::cli::verify::limits::{VERIFY_NODE_SILENCE, VERIFY_NODE_TIMEOUT};
 
 /// A node's answers about itself.
 struct Node {

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use gateway_core::config::Endpoint;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::answer::{Error, ErrorKind, Server};
 use super::url::{Dialect, JobUrl};
 use super::{mysql, postgres};
-use crate::config::Endpoint;
-use crate::limits::{VERIFY_RETRY_PAUSE, VERIFY_STEP_TIMEOUT};
+use crate::cli::verify::limits::{VERIFY_RETRY_PAUSE, VERIFY_STEP_TIMEOUT};
 
 pub(super) enum Connection {
     Postgres(postgres::Connection),

@@ -3,14 +3,13 @@
 
 use std::path::Path;
 
+use gateway_core::config::Endpoint;
+use gateway_core::net::tls::chain::{self, Certificate};
 use lockd_client::ClientConfig;
 use lockd_protocol::NodeId;
 use lockd_runtime::files;
 use rustls::pki_types::CertificateDer;
 use webpki::KeyUsage;
-
-use crate::config::Endpoint;
-use crate::net::tls::chain::{self, Certificate};
 
 pub(super) fn of_identity(config: &ClientConfig) -> Vec<String> {
     let own = files::certificates(&config.certificate).unwrap_or_default();

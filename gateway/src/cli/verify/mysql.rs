@@ -2,6 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use gateway_core::config::{Endpoint, UpstreamTls, system_authorities};
+use gateway_core::net::tls;
+use gateway_core::net::upstream::Target;
+use gateway_core::net::wire::Location;
+use gateway_mysql::config::client_password;
+use gateway_mysql::connection;
+use gateway_mysql::wire::messages::{CLIENT_UNSAFE, TLS_REQUIRED};
+use gateway_mysql::wire::{certificates, tunnel};
 use lockd_protocol::login::PREFIX;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, DriverError, OptsBuilder, Row};
@@ -9,13 +17,6 @@ use mysql_async::{Conn, DriverError, OptsBuilder, Row};
 use super::answer::{Error, ErrorKind, Server};
 use super::expiry;
 use super::url::JobUrl;
-use crate::backend::mysql::connection;
-use crate::backend::mysql::wire::messages::{CLIENT_UNSAFE, TLS_REQUIRED};
-use crate::backend::mysql::wire::{certificates, tunnel};
-use crate::config::{Endpoint, UpstreamTls, mysql_client_password, system_authorities};
-use crate::net::tls;
-use crate::net::upstream::Target;
-use crate::net::wire::Location;
 
 const MODES: [&str; 5] = ["ssl-mode", "ssl_mode", "sslMode", "sslmode", "tls"];
 const SWITCHES: [&str; 4] = ["require_ssl", "useSSL", "useSsl", "ssl"];
@@ -149,7 +150,7 @@ fn target(at: &Endpoint, mode: UpstreamTls, ca: Option<&Path>) -> Result<Target,
 
 fn password(url: &JobUrl) -> Option<String> {
     let own = url.get(&["password"]).map(str::to_owned);
-    own.or_else(mysql_client_password)
+    own.or_else(client_password)
 }
 
 /// Returns the file against which the gateway is verified, if this mode verifies it.

@@ -3,6 +3,15 @@
 
 use std::error::Error as _;
 
+use gateway_core::config::{Endpoint, UpstreamTls, variable};
+use gateway_core::net::stream::Stream;
+use gateway_core::net::upstream::DialError;
+use gateway_core::net::{tasks, tls};
+use gateway_postgres::admin::lacks_password;
+use gateway_postgres::config::PostgresUrl;
+use gateway_postgres::wire::binding::AsItIs;
+use gateway_postgres::wire::bounded_stream::Bounded;
+use gateway_postgres::wire::upstream::{self, ALPN};
 use tokio::task::JoinHandle;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::{Client, SimpleQueryMessage};
@@ -10,15 +19,6 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 use super::answer::{Error, ErrorKind, Server};
 use super::expiry;
 use super::url::JobUrl;
-use crate::backend::postgres::admin::lacks_password;
-use crate::backend::postgres::wire::binding::AsItIs;
-use crate::backend::postgres::wire::bounded_stream::Bounded;
-use crate::backend::postgres::wire::upstream::{self, ALPN};
-use crate::config::{Endpoint, PostgresUrl, UpstreamTls, variable};
-use crate::net::stream::Stream;
-use crate::net::tasks;
-use crate::net::tls;
-use crate::net::upstream::DialError;
 
 /// The parameters that affect a login. Other drivers have many more, which libpq would refuse.
 const PARAMETERS: [&str; 9] = [

@@ -1,10 +1,10 @@
 //! Reads the job's connection string: a URL with any driver's scheme, libpq's keywords, a DSN of
 //! Go's MySQL driver, or `PGUSER`. No error quotes the string, which may contain a password.
 
+use gateway_core::config::{Endpoint, Url, variable};
+use gateway_postgres::config::Parameters;
 use lockd_protocol::login::PREFIX;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-
-use crate::config::{Endpoint, Parameters, Url, variable};
 
 const REMEDY: &str = "For this check, set the variable to \
                       postgres://USER:PASSWORD@HOST:PORT/DATABASE or the same with mysql://, with \

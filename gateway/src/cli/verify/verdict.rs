@@ -118,9 +118,10 @@ fn failed(reason: String) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use gateway_core::config::Endpoint;
+
     use super::ErrorKind::{Denied, Ended, NoFence, Other, Stale, Unreachable};
     use super::*;
-    use crate::config::Endpoint;
 
     #[test]
     fn an_absent_address_prevents_a_pass_unless_it_is_vacant_on_loopback() {

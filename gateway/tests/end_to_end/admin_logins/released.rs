@@ -4,9 +4,10 @@
 use std::fs;
 use std::path::Path;
 
+use gateway_fixtures::{Database, Fixture, certificate, start_server_with, start_tls_server};
+
 use self::Outcome::{Fails, Works};
 use super::{GATEWAY, output, uninstall, write};
-use crate::common::{Database, Fixture, certificate, start_server_with, start_tls_server};
 
 enum Outcome {
     Works,

@@ -4,19 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gateway_fixtures::raw::{Raw, msg, query};
+use gateway_fixtures::redis::{RedisBed, assert_code, command};
+use gateway_fixtures::{
+    Bed, GatewayConfig, LiveCell, SHORT_TIMEOUT, Watched, http, in_time, present, store_settings,
+    ticket, until,
+};
 use lockd_testbed::forwarder::Forwarder;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-
-use crate::common::raw::{Raw, msg, query};
-use crate::common::redis::{RedisBed, assert_code, command};
-use crate::common::{
-    Bed, GatewayConfig, LiveCell, SHORT_TIMEOUT, Watched, http, in_time, present, store_settings,
-    ticket, until,
-};
 
 const MIB: usize = 1 << 20;
 

@@ -1,11 +1,11 @@
 //! A holder's statement that is still running when its server becomes the primary again.
 
+use gateway_fixtures::mysql::{self, MysqlBed};
+use gateway_fixtures::{Database, Fixture, in_time, until};
 use lockd_testbed::mariadb::replication;
 use mysql_async::prelude::Queryable;
 
 use super::Pair;
-use crate::common::mysql::{self, MysqlBed};
-use crate::common::{Database, Fixture, in_time, until};
 
 /// Switches over and back while a holder runs `endless`, and lets a successor write on both
 /// servers. The query `running` counts that statement, and `rejoin` runs before the switch back.

@@ -1,15 +1,15 @@
 //! The default of `failover` for a single server that logs its changes.
 
+use gateway_fixtures::mysql::{self, is_mysql};
+use gateway_fixtures::presenting::present_in_query;
+use gateway_fixtures::released::captured;
+use gateway_fixtures::scenarios::commands::expect_gateway;
+use gateway_fixtures::{
+    Connection, Database, Fixture, GatewayConfig, LiveCell, Watched, run_gateway, tests, until,
+};
 use lockd_testbed::{Server, postgres};
 
 use super::{WRITE, logical_postgres};
-use crate::common::mysql::{self, is_mysql};
-use crate::common::presenting::present_in_query;
-use crate::common::released::captured;
-use crate::common::{
-    Connection, Database, Fixture, GatewayConfig, LiveCell, Watched, run_gateway, tests, until,
-};
-use crate::scenarios::commands::expect_gateway;
 
 const OFF: &str = "`failover` is off, because no replica has been seen";
 const ON: &str = "`failover` is on, because the server has had a replica";

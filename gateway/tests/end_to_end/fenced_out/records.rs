@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use gateway::backend::{mysql, postgres};
 use gateway::kinds::AnySection;
-use gateway::telemetry::{FencedOut, Report};
+use gateway_core::telemetry::{FencedOut, Report};
+use gateway_fixtures::metrics::metric;
+use gateway_fixtures::{Fixture, Running, Watched, granting, until, verifier};
+use gateway_mysql as mysql;
+use gateway_postgres as postgres;
 use serde_json::Value;
 use tokio::net::TcpListener;
-
-use crate::common::{Fixture, Running, Watched, granting, until, verifier};
-use crate::monitoring::metric;
 
 /// Starts a gateway whose lock service confirms the logins of `app` under this lock. Also returns a
 /// function that reads its report.

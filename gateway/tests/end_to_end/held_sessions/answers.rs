@@ -1,12 +1,12 @@
 //! The last answer of a held PostgreSQL session agrees with the effect of its statements.
 
+use gateway_fixtures::raw::{Raw, query};
+use gateway_fixtures::{Bed, LiveCell, in_time, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::{Job, LAPSE, insert};
-use crate::common::raw::{Raw, query};
-use crate::common::{Bed, LiveCell, in_time, until};
 
 /// A holder that sends exactly the given messages.
 struct Holder<'a> {

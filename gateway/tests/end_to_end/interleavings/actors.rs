@@ -7,9 +7,9 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
-use gateway::fence::admission::{Admission, Admitted, Era, Event, Step};
-use gateway::fence::refusal::Refusal;
-use gateway::fence::set::VerifiedTicket;
+use lockd_fence::admission::{Admission, Admitted, Era, Event, Step};
+use lockd_fence::refusal::Refusal;
+use lockd_fence::set::VerifiedTicket;
 use lockd_protocol::types::{LockName, Token};
 
 use super::dialect::{Dialect, Link, Login};

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use gateway_fixtures::mysql::{self, MysqlBed, lock_waiters_in, require_mariadb};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row, Value};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -11,7 +12,6 @@ use super::actors::{EARLIER, Fault, LOCK, Marks};
 use super::dialect::{Dialect, Link, Login, Mistake, Report, Rows};
 use super::scheduler::Turn;
 use super::{BATCHED, DOUBTED, SINGLE, UNBOUND};
-use crate::common::mysql::{self, MysqlBed, lock_waiters_in, require_mariadb};
 
 /// A timeout for locks that no test reaches.
 const WAIT_SECONDS: u32 = 3600;

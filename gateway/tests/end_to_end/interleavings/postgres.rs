@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 
+use gateway_fixtures::{Bed, start_server_with};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio_postgres::{AsyncMessage, NoTls, SimpleQueryMessage};
 
@@ -12,7 +13,6 @@ use super::actors::{EARLIER, Fault, LOCK, Marks};
 use super::dialect::{Dialect, Link, Login, Mistake, Report, Rows};
 use super::scheduler::Turn;
 use super::{BATCHED, DOUBTED, SINGLE, UNBOUND};
-use crate::common::{Bed, start_server_with};
 
 /// The number of schedules between two vacuums. Dead rows slow the search down.
 const VACUUM_INTERVAL: u32 = 50;

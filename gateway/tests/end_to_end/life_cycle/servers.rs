@@ -2,13 +2,12 @@
 
 use std::fmt::Display;
 
+use gateway_fixtures::mysql::{self, is_mysql};
+use gateway_fixtures::released::captured;
+use gateway_fixtures::{Connection, Database, GatewayConfig, until};
 use lockd_testbed::postgres::replication::StreamingPair;
 use lockd_testbed::{Pair as _, Server};
 use mysql_async::prelude::Queryable as _;
-
-use crate::common::mysql::{self, is_mysql};
-use crate::common::released::captured;
-use crate::common::{Connection, Database, GatewayConfig, until};
 
 /// The jobs' table and user, and the two tables that the released scripts guard.
 const APPLICATION: &str = "create table runs (id int primary key); create user job;

@@ -7,18 +7,18 @@ mod sharing;
 use std::path::Path;
 use std::process::Command;
 
-use gateway::lock_service::Cell as _;
+use gateway_core::lock_service::Cell as _;
+use gateway_fixtures::etcd::{Etcd, Holder};
+use gateway_fixtures::http::{call, call_until_ready, files_settings};
+use gateway_fixtures::redis::RedisBed;
+use gateway_fixtures::scenarios::commands::{expect_gateway, succeed};
+use gateway_fixtures::{Database, Fixture, GatewayProcess, certificate, start_gateway, until};
 use lockd_protocol::types::{LockName, Token};
 use lockd_testbed::nginx;
 use rustix::process::Signal;
 
-use crate::common::etcd::{Etcd, Holder};
-use crate::common::http::{call, call_until_ready, files_settings};
-use crate::common::redis::RedisBed;
-use crate::common::{Database, Fixture, GatewayProcess, certificate, start_gateway, until};
 use crate::lock_service::logins::{Queue, only_the_holder_logs_in, with_fenced_user};
 use crate::lock_service::writers::{Outcome, Writer, assert_refused, knows_no_less};
-use crate::scenarios::commands::{expect_gateway, succeed};
 
 /// Hands a lock to a new holder while its first holder is paused. Returns the old holder's ticket,
 /// and the new holder.

@@ -3,12 +3,12 @@
 
 use std::process::Command;
 
+use gateway_fixtures::etcd::Etcd;
+use gateway_fixtures::production::search_path;
+use gateway_fixtures::suite::outputs;
+use gateway_fixtures::{Connection, Database, Fixture, GatewayProcess};
 use lockd_testbed::manual::blocks;
 
-use crate::common::etcd::Etcd;
-use crate::common::production::search_path;
-use crate::common::suite::outputs;
-use crate::common::{Connection, Database, Fixture, GatewayProcess};
 use crate::lock_service::logins::with_fenced_user;
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/etcd.md");

@@ -1,10 +1,10 @@
 //! `gateway check` on a fence whose marks come from another cell, as in a copy for staging.
 
+use gateway_fixtures::scenarios::commands::expect_gateway;
+use gateway_fixtures::{Database, Fixture, start_gateway};
 use lockd::dev::DevCell;
 
-use crate::common::{Database, Fixture, start_gateway};
 use crate::lock_service::writers::Writer;
-use crate::scenarios::commands::expect_gateway;
 
 /// A token that a new cell has not reached.
 const FOREIGN: u64 = 1 << 50;

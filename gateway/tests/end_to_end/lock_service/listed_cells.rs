@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{Database, Fixture, start_gateway, start_with, until};
-use crate::scenarios::commands::expect_gateway;
+use gateway_fixtures::scenarios::commands::expect_gateway;
+use gateway_fixtures::{Database, Fixture, start_gateway, start_with, until};
 
 const NOTE: &str = "another cell has used this fence";
 

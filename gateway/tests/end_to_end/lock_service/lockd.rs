@@ -1,11 +1,11 @@
 //! The gateway with a real lockd cell: tickets of real grants, and the queries that are needed
 //! after a server has lost its marks.
 
+use gateway_fixtures::cell::{Dev, acquire, bind, start_cell};
+use gateway_fixtures::http::call;
+use gateway_fixtures::{Connection, Database, Failure, Fixture, login};
 use lockd_client::LockGuard;
 
-use crate::common::http::call;
-use crate::common::{Connection, Database, Failure, Fixture, login};
-use crate::lock_service::cell::{Dev, acquire, bind, start_cell};
 use crate::lock_service::logins::with_fenced_user;
 
 #[track_caller]

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::common::{Fixture, GatewayConfig, login};
+use gateway_fixtures::{Fixture, GatewayConfig, login};
 
 /// A lock service in which one lock has a holder and a waiter.
 pub(super) trait Queue {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use gateway::lock_service::{Cell as _, LockdCell};
+use gateway_core::lock_service::{Cell as _, LockdCell};
+use gateway_fixtures::cell::{bind, client_of};
+use gateway_fixtures::{Connection, Database, Fixture, in_time};
 use lockd::backup::Backup;
 use lockd::dev::DevCell;
 use lockd::restore::{RestoreOptions, restore};
@@ -10,9 +12,6 @@ use lockd::server::config::NodeConfig;
 use lockd_client::{AcquireError, Client, LockGuard, Wait};
 use lockd_protocol::types::{LockName, Millis};
 use lockd_testbed::cell::in_process;
-
-use crate::common::{Connection, Database, Fixture, in_time};
-use crate::lock_service::cell::{bind, client_of};
 
 async fn acquire(client: &Client, lock: &str) -> LockGuard {
     in_time(async {

@@ -5,20 +5,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use gateway::fence::set::VerifiedTicket;
-use gateway::lock_service::{Cell, LockdCell};
+use gateway_core::lock_service::{Cell, LockdCell};
+use gateway_fixtures::cell::{self, bind, client_of};
+use gateway_fixtures::http::call;
+use gateway_fixtures::store_settings;
 use lockd::dev::DevCell;
 use lockd_client::{ClientConfig, LockGuard};
+use lockd_fence::set::VerifiedTicket;
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
 use lockd_protocol::types::LockName;
 use lockd_testbed::cell::in_process;
 use lockd_testbed::process::Process;
-
-use crate::common::http::call;
-use crate::common::store_settings;
-use crate::lock_service::cell;
-use crate::lock_service::cell::{bind, client_of};
 
 async fn acquire(config: &Path, lock: &str) -> LockGuard {
     cell::acquire(&client_of(config).await, lock).await

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use crate::common::http::call;
-use crate::common::{Connection, Database, Failure, Fixture};
+use gateway_fixtures::http::call;
+use gateway_fixtures::{Connection, Database, Failure, Fixture};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 const COUNT: &str = "select n from orders where id = 1";

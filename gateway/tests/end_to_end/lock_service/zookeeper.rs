@@ -3,14 +3,13 @@
 
 use std::path::Path;
 
-use gateway::config::{Config, LockService, TlsFiles};
 use gateway::kinds::KINDS;
-use gateway::lock_service::{Cell as _, ZookeeperCell};
+use gateway_core::config::{Config, LockService, TlsFiles};
+use gateway_core::lock_service::{Cell as _, ZookeeperCell};
+use gateway_fixtures::zookeeper::{Holder, Zookeeper};
+use gateway_fixtures::{Database, Fixture, certificate, start_gateway, store_settings, until};
 use lockd_protocol::types::{LockName, Token};
 
-use crate::common::store_settings;
-use crate::common::zookeeper::{Holder, Zookeeper};
-use crate::common::{Database, Fixture, certificate, start_gateway, until};
 use crate::lock_service::logins::{Queue, only_the_holder_logs_in, with_fenced_user};
 use crate::lock_service::writers::{Writer, assert_refused, knows_no_less};
 

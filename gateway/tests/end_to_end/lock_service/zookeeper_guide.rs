@@ -4,12 +4,12 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
+use gateway_fixtures::scenarios::commands::succeed;
+use gateway_fixtures::zookeeper::Zookeeper;
+use gateway_fixtures::{Database, Fixture, login};
 use lockd_testbed::manual::blocks;
 
-use crate::common::zookeeper::Zookeeper;
-use crate::common::{Database, Fixture, login};
 use crate::lock_service::writers::{Writer, assert_refused};
-use crate::scenarios::commands::succeed;
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/zookeeper.md");
 

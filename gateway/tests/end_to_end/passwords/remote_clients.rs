@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::Arc;
 
+use gateway_fixtures::mysql::{self, MysqlBed, is_mysql};
+use gateway_fixtures::pgbouncer::PrivatePooler;
+use gateway_fixtures::{Bed, GatewayConfig, LiveCell, Running, Watched, refused, try_connect};
 use mysql_async::ChangeUserOpts;
 use mysql_async::prelude::Queryable;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::mysql::{self, MysqlBed, is_mysql};
-use crate::common::pgbouncer::PrivatePooler;
-use crate::common::{Bed, GatewayConfig, LiveCell, Running, Watched, refused, try_connect};
 use crate::monitoring::to_mysql_socket;
 
 /// A gateway, with one address for remote clients and one for local ones.

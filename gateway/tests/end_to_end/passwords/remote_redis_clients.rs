@@ -1,7 +1,8 @@
 //! The gateway does not take a client from another machine past Redis's protected mode.
 
+use gateway_fixtures::redis::{Client, RedisBed};
+
 use super::remote_clients::Balancers;
-use crate::common::redis::{Client, RedisBed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_redis_without_a_password_serves_only_local_clients() {

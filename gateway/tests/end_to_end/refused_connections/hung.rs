@@ -1,9 +1,9 @@
 //! New logins hang, while open connections still work. Holders must not wait for those logins.
 
+use gateway_fixtures::{Database, Fixture, tests, until};
 use lockd_testbed::forwarder::Forwarder;
 
 use super::{WRITE, serve};
-use crate::common::{Database, Fixture, tests, until};
 
 tests!(Postgres, Mysql: holders_are_served_while_new_logins_hang);
 

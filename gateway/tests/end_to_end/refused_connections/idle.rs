@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use gateway_fixtures::mysql::{self, MysqlBed};
+use gateway_fixtures::redis::RedisBed;
+use gateway_fixtures::{Database, Fixture, Watched, in_time, until};
 use lockd_runtime::status_socket::{self, Answer};
 
 use super::{SESSIONS, WRITE, refuse_gateway, serve, serve_redis, write_as_holder};
-use crate::common::mysql::{self, MysqlBed};
-use crate::common::redis::RedisBed;
-use crate::common::{Database, Fixture, Watched, in_time, until};
 
 const IDLE_CONNECTIONS_MAX: i64 = 3;
 
@@ -66,7 +66,7 @@ async fn an_idle_gateway_spares_postgresql_and_still_ends_a_holder() {
     successor.run(WRITE).await;
     sessions[0].refusal("commit").await;
     // A session of a replaced instance is still admitted.
-    let further = crate::common::under(&[("stock/1", 1)], "update stock set n = 1");
+    let further = gateway_fixtures::under(&[("stock/1", 1)], "update stock set n = 1");
     sessions[1].run(&further).await;
 }
 

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use gateway::config::TlsFiles;
+use gateway_core::config::TlsFiles;
+use gateway_fixtures::{Database, Fixture, Watched, run_gateway, start_tls_server, tests, until};
 
 use super::reload_tls;
-use crate::common::{Database, Fixture, Watched, run_gateway, start_tls_server, tests, until};
 
 tests!(Postgres, Mysql: a_certificate_from_postgresqls_manual_is_verified_as_its_own_authority);
 

@@ -8,17 +8,17 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use gateway_fixtures::redis::RedisBed;
+use gateway_fixtures::{
+    Database, Fixture, GatewayConfig, GatewayProcess, PATIENCE, mysql, start_gateway, start_with,
+    until,
+};
 use lockd_testbed::process::Process;
 use lockd_testbed::{free_ports, pgbouncer, redis::sentinel};
 use mysql_async::prelude::Queryable as _;
 use rustix::process::Signal;
 
 use super::Generations;
-use crate::common::redis::RedisBed;
-use crate::common::{
-    Database, Fixture, GatewayConfig, GatewayProcess, PATIENCE, mysql, start_gateway, start_with,
-    until,
-};
 
 const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
 const REMOTE: &str = "LOCALHOST";

@@ -5,13 +5,12 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
+use gateway_fixtures::mysql::is_mysql;
+use gateway_fixtures::{self as common, Connection, Database, GatewayProcess, LiveCell};
 use lockd_client::LockGuard;
 use lockd_testbed::Server;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-
-use crate::common::mysql::is_mysql;
-use crate::common::{self, Connection, Database, GatewayProcess, LiveCell};
 
 pub(super) const PREPARED: &str = "--backups-prepared";
 pub(super) const ADMIN_PASSWORD: &str = "Secret-of-boss-1";

@@ -4,12 +4,12 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 
+use gateway_fixtures::{self as common, Database, GatewayConfig, GatewayProcess};
 use lockd_server::dev::DevCell;
 use lockd_testbed::free_ports;
 
 use super::fleet::{Fleet, Machine, PREPARED};
 use super::{assert_says, last_line};
-use crate::common::{self, Database, GatewayConfig, GatewayProcess};
 
 const CONFIG: &str = "--config=etc/lockd/gateway.toml";
 

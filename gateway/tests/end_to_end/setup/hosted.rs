@@ -2,11 +2,11 @@
 
 use std::fs;
 
+use gateway_fixtures::Database;
 use lockd_testbed::free_ports;
 
 use super::fleet::{ADMIN_PASSWORD, Fleet, Machine};
 use super::{assert_says, last_line};
-use crate::common::Database;
 
 const DATABASE_PAGE: &str = include_str!("../../../../docs/operate/database.md");
 

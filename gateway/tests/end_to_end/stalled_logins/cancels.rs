@@ -2,17 +2,16 @@
 
 use std::net::SocketAddr;
 
-use gateway::limits::UPSTREAM_CONNECT_TIMEOUT;
+use gateway_core::limits::UPSTREAM_CONNECT_TIMEOUT;
+use gateway_fixtures::raw::{Raw, query};
+use gateway_fixtures::stall::Stall;
+use gateway_fixtures::{
+    Bed, Database, GatewayProcess, certificate, start_gateway, start_tls_server, until,
+};
 use lockd_testbed::Frozen;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_postgres::Client;
-
-use crate::common::raw::{Raw, query};
-use crate::common::stall::Stall;
-use crate::common::{
-    Bed, Database, GatewayProcess, certificate, start_gateway, start_tls_server, until,
-};
 
 const BLOCKED: &str = "select pg_advisory_xact_lock(1)";
 

@@ -3,9 +3,9 @@
 use std::future::pending;
 use std::sync::Mutex;
 
-use gateway::fence::refusal::Refusal;
-use gateway::fence::set::VerifiedTicket;
-use gateway::lock_service::{Answer, Cell, OwnLock, StaticCell};
+use gateway_core::lock_service::{Answer, Cell, OwnLock, StaticCell};
+use lockd_fence::refusal::Refusal;
+use lockd_fence::set::VerifiedTicket;
 use lockd_protocol::types::{LockName, Token};
 
 /// Confirms all claims, except that it never answers for `job-silent`. After one confirmation,

@@ -1,10 +1,10 @@
 //! The store's file passes between the released gateway and this one, whose redb is newer.
 
+use gateway_fixtures::released::Program;
+use gateway_fixtures::{store_settings, ticket, write_client_config};
 use rustix::process::Signal;
 
 use super::{Server, call};
-use crate::common::released::Program;
-use crate::common::{store_settings, ticket, write_client_config};
 
 #[tokio::test]
 #[ignore = "needs the released programs in LOCKD_RELEASED: `cargo xtask long upgrades` builds them"]

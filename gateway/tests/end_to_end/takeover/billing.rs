@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use gateway_fixtures::{Bed, PATIENCE, Watched, until};
 use lockd::dev::DevCell;
 use lockd::init::{InitOptions, init};
 use lockd_runtime::status_socket::{Answer, ask};
@@ -21,8 +22,6 @@ use lockd_testbed::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio_postgres::Client;
-
-use crate::common::{Bed, PATIENCE, Watched, until};
 
 pub(super) const TTL: Duration = Duration::from_secs(8);
 

@@ -8,14 +8,14 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use gateway_fixtures::Database;
+use gateway_fixtures::production::{
+    ORDERS, Site, cron_command, crontab_variables, printed, programs, retry,
+};
 use lockd_testbed::Server;
 use lockd_testbed::manual::blocks;
 
 use super::{Host, Init, UPDATE, in_namespaces, output, read, script};
-use crate::common::Database;
-use crate::common::production::{
-    ORDERS, Site, cron_command, crontab_variables, printed, programs, retry,
-};
 
 const PAGE: &str = "../docs/operate/production.md";
 

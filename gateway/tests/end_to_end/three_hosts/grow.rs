@@ -4,14 +4,14 @@
 
 use std::fs;
 
+use gateway_fixtures::Database;
+use gateway_fixtures::production::{Site, cron_command, printed, retry, with_backups_prepared};
 use lockd_testbed::Server;
 use lockd_testbed::manual::blocks;
 
 use super::{
     Host, Init, Installation, UPDATE, follow_page, for_server, in_namespaces, read, script,
 };
-use crate::common::Database;
-use crate::common::production::{Site, cron_command, printed, retry, with_backups_prepared};
 
 #[test]
 #[ignore = "needs root, for namespaces"]

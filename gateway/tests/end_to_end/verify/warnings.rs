@@ -3,13 +3,13 @@
 
 use std::fs;
 
+use gateway_fixtures::production::retry;
+use gateway_fixtures::{Database, GatewayProcess, start_gateway};
 use lockd::dev::DevCell;
 use lockd_testbed::{Server, cell, manual, mariadb, postgres};
 use tempfile::TempDir;
 
 use super::{PASSED, shell};
-use crate::common::production::retry;
-use crate::common::{Database, GatewayProcess, start_gateway};
 use crate::server_tls::reload_tls;
 
 const PAGE: &str = include_str!("../../../../docs/operate/monitoring.md");

@@ -10,16 +10,17 @@ use std::collections::HashMap;
 use std::mem::take;
 use std::sync::Arc;
 
-use super::request::{Request, Statement};
-use crate::backend::mysql::wire::attributes::text_behind;
-use crate::backend::mysql::wire::command::{
+use gateway_mysql::wire::attributes::text_behind;
+use gateway_mysql::wire::command::{
     BULK_EXECUTE, CLOSE, Command, EXECUTE, LAST_PREPARED, Look, PREPARE, QUERY, QUIT, Special,
 };
-use crate::backend::mysql::wire::packet::{Fields, HEADER_BYTES, Header, OK};
-use crate::backend::mysql::wire::response::{
+use gateway_mysql::wire::packet::{Fields, HEADER_BYTES, Header, OK};
+use gateway_mysql::wire::response::{
     AUTOCOMMIT, Dialect, IN_TRANSACTION, NO_BACKSLASH_ESCAPES, Response, error_code,
 };
-use crate::backend::mysql::wire::statement::Effect;
+use gateway_mysql::wire::statement::Effect;
+
+use super::request::{Request, Statement};
 use crate::cli::drill::ledger::{Answer, LOGIN, Ledger, Lock, Period};
 use crate::cli::drill::prefixes::Upload;
 use crate::cli::drill::tap::Candidate;

@@ -1,9 +1,10 @@
 //! Reads one MariaDB or MySQL command for the drill. No I/O.
 
-use crate::backend::mysql::wire::command::Special;
-use crate::backend::mysql::wire::response::Response;
-use crate::backend::mysql::wire::statement::scanner::{Scanner, contains};
-use crate::backend::mysql::wire::statement::{Effect, effects};
+use gateway_mysql::wire::command::Special;
+use gateway_mysql::wire::response::Response;
+use gateway_mysql::wire::statement::scanner::{Scanner, contains};
+use gateway_mysql::wire::statement::{Effect, effects};
+
 use crate::cli::drill::ledger::Period;
 use crate::cli::drill::prefixes::Prefixes;
 use crate::cli::drill::statement::{Guess, Summary, TOKENS_MAX, is_one_of, savepoint};

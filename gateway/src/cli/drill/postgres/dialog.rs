@@ -9,20 +9,20 @@ use std::collections::{HashMap, VecDeque};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
+use gateway_core::limits::STATEMENT_LOOK_BYTES;
+use gateway_postgres::wire::messages::{
+    backend, bound_values, c_string, error_field, frontend, message, significant,
+};
+use gateway_postgres::wire::statement::Quoting;
+use gateway_postgres::wire::statement::control::{self, Kind};
 use tokio::sync::oneshot;
 
 use super::sql::{PROBE, Statement, Tickets, is_write_tag, probe_messages};
-use crate::backend::postgres::wire::messages::{
-    backend, bound_values, c_string, error_field, frontend, message, significant,
-};
-use crate::backend::postgres::wire::statement::Quoting;
-use crate::backend::postgres::wire::statement::control::{self, Kind};
 use crate::cli::dev::handshake::is_challenge;
 use crate::cli::drill::ledger::{Answer, LOGIN, Ledger, Lock, Locks, Period};
 use crate::cli::drill::prefixes::Upload;
 use crate::cli::drill::statement::Guess;
 use crate::cli::drill::tap::Candidate;
-use crate::limits::STATEMENT_LOOK_BYTES;
 
 const PASSWORD: u8 = b'p';
 const DATA_ROW: u8 = b'D';

@@ -1,12 +1,11 @@
 //! Reads one PostgreSQL statement for the drill, and builds the query that finds hidden writes.
 
-use crate::backend::postgres::wire::messages::{
-    bind, close_portal, close_statement, execute, parse,
-};
-use crate::backend::postgres::wire::statement::control::{self, Kind};
-use crate::backend::postgres::wire::statement::local::{self, Argument};
-use crate::backend::postgres::wire::statement::scanner::Scanner;
-use crate::backend::postgres::wire::statement::{Verdict, judge};
+use gateway_postgres::wire::messages::{bind, close_portal, close_statement, execute, parse};
+use gateway_postgres::wire::statement::control::{self, Kind};
+use gateway_postgres::wire::statement::local::{self, Argument};
+use gateway_postgres::wire::statement::scanner::Scanner;
+use gateway_postgres::wire::statement::{Verdict, judge};
+
 use crate::cli::drill::ledger::{Lock, Locks, Period};
 use crate::cli::drill::statement::{Guess, Summary, TOKENS_MAX, is_one_of, savepoint};
 

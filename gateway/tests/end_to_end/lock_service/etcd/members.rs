@@ -2,15 +2,14 @@
 
 use std::path::Path;
 
-use gateway::config::{Config, LockService};
 use gateway::kinds::KINDS;
-use gateway::lock_service::{Cell as _, EtcdCell};
+use gateway_core::config::{Config, LockService};
+use gateway_core::lock_service::{Cell as _, EtcdCell};
+use gateway_fixtures::etcd::Etcd;
+use gateway_fixtures::store_settings;
 use lockd_protocol::types::{LockName, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
-
-use crate::common::etcd::Etcd;
-use crate::common::store_settings;
 
 pub(super) fn cell(settings: &str) -> EtcdCell {
     let locks = format!("[locks]\nservice = 'etcd'\n{settings}");

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use gateway::lock_service::{Cell as _, EtcdCell};
+use gateway_core::lock_service::{Cell as _, EtcdCell};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;

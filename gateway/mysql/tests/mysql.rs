@@ -1,0 +1,35 @@
+//! The gateway in front of MariaDB and MySQL.
+
+mod administration;
+mod backups;
+mod batches;
+mod certificate_proofs;
+mod check;
+mod conditions;
+mod conversations;
+mod drill;
+mod fence;
+mod filtered_replicas;
+mod flood;
+mod gateway_password;
+mod handlers;
+mod holders;
+mod kept;
+mod lifetimes;
+mod names;
+mod old_fences;
+mod production;
+mod read_only;
+mod redirects;
+mod relay;
+mod restarts;
+mod schema;
+mod slow_checks;
+mod snapshots;
+mod sweep;
+mod tenants;
+mod topology;
+mod transaction_tickets;
+mod transparency;
+mod upgrading;
+mod without_rules;
