@@ -9,18 +9,18 @@
 //! or a stalled server. `hold` does that for an open session, `stalled_ticket` for a ticket on an
 //! open connection, and `patience` decides when these waits end.
 
-pub(crate) mod accept;
-pub(crate) mod batch;
-pub(crate) mod eager;
+pub mod accept;
+pub mod batch;
+pub mod eager;
 mod failback;
-pub(crate) mod gateway;
-pub(crate) mod hold;
-pub(crate) mod lingering;
-pub(crate) mod login;
+pub mod gateway;
+pub mod hold;
+pub mod lingering;
+pub mod login;
 pub(crate) mod patience;
 mod room;
-pub(crate) mod session;
+pub mod session;
 mod stalled_ticket;
-pub(crate) mod steps;
-pub(crate) mod sweep;
+pub mod steps;
+pub mod sweep;
 pub(crate) mod unconfirmed;

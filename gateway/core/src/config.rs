@@ -4,17 +4,17 @@
 //! This module has the settings common to all gateways. Each [`Kind`] of upstream reads its
 //! own section and guard rules, and `server` has the settings that those sections share.
 
-mod encryption;
+pub mod encryption;
 mod endpoint;
-mod http_url;
+pub mod http_url;
 pub mod kind;
 mod locks;
-pub(crate) mod machine_role;
-mod server;
+pub mod machine_role;
+pub mod server;
 mod sources;
 mod stalls;
 pub(crate) mod store;
-mod url;
+pub mod url;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,10 +30,10 @@ pub use self::http_url::HttpUrl;
 pub use self::kind::{Kind, Kinds};
 pub use self::locks::{Credentials, LockServers, LockService, ZookeeperConfig};
 pub use self::server::UpstreamTls;
-pub(crate) use self::server::{current_password, system_authorities, variable};
-pub(crate) use self::sources::Sources;
+pub use self::server::{current_password, system_authorities, variable};
+pub use self::sources::Sources;
 pub use self::store::StoreConfig;
-pub(crate) use self::url::{Url, refuse_unencoded};
+pub use self::url::{Url, refuse_unencoded};
 use crate::limits::{
     ADMISSION_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, DRAIN_TIMEOUT_DEFAULT, GUARD_RULES_MAX,
     HANDSHAKE_TIMEOUT_DEFAULT, SOCKET_MODE_DEFAULT, SWEEP_INTERVAL_DEFAULT, SWEEP_INTERVAL_MIN,
@@ -172,7 +172,7 @@ impl Config {
 
     /// Returns a setting that differs in `other`, needs a restart, and that other settings depend
     /// on. If there is one, a running gateway applies none of `other`.
-    pub(crate) fn blocking_change(&self, other: &Config) -> Option<&'static str> {
+    pub fn blocking_change(&self, other: &Config) -> Option<&'static str> {
         // The policy cannot change in a reload: sessions that only record violations must not run
         // alongside sessions that refuse them.
         let policy = (self.policy != other.policy).then_some("`policy`");
@@ -230,23 +230,23 @@ struct Raw {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RawGuard {
-    table: Option<String>,
-    key: Option<String>,
-    keys: Option<OneOrMore>,
-    path: Option<String>,
-    lock: String,
+    pub table: Option<String>,
+    pub key: Option<String>,
+    pub keys: Option<OneOrMore>,
+    pub path: Option<String>,
+    pub lock: String,
     migration_lock: Option<String>,
 }
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum OneOrMore {
+pub enum OneOrMore {
     One(String),
     More(Vec<String>),
 }
 
 impl OneOrMore {
-    fn as_slice(&self) -> &[String] {
+    pub fn as_slice(&self) -> &[String] {
         match self {
             OneOrMore::One(text) => std::slice::from_ref(text),
             OneOrMore::More(texts) => texts,
@@ -262,8 +262,8 @@ struct RawCell {
 
 /// An invalid field of the configuration, and the reason why it is invalid.
 pub struct Wrong {
-    field: String,
-    reason: String,
+    pub field: String,
+    pub reason: String,
 }
 
 impl Wrong {
@@ -276,7 +276,7 @@ impl Wrong {
     }
 }
 
-fn wrong<T>(field: impl Into<String>, reason: impl Into<String>) -> Result<T, Wrong> {
+pub fn wrong<T>(field: impl Into<String>, reason: impl Into<String>) -> Result<T, Wrong> {
     Err(Wrong {
         field: field.into(),
         reason: reason.into(),
@@ -439,7 +439,7 @@ fn socket_mode(text: Option<&str>) -> Result<u32, Wrong> {
 }
 
 impl RawGuard {
-    fn table_lock(&self) -> Result<TableLock, Wrong> {
+    pub fn table_lock(&self) -> Result<TableLock, Wrong> {
         let lock = TableLock::parse(&self.lock).or_else(|reason| wrong("guard.lock", reason))?;
         let Some(name) = &self.migration_lock else {
             return Ok(lock);

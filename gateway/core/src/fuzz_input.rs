@@ -7,19 +7,19 @@ pub type Target = (&'static str, fn(&[u8]));
 
 /// Longest input whose result must not depend on how it is split. Parsers give up on input beyond
 /// their look-ahead, so for longer input the split matters.
-pub(crate) const PIECES_BYTES_MAX: usize = 900;
+pub const PIECES_BYTES_MAX: usize = 900;
 
 /// Feeds input through a buffer, and asserts that the forwarded bytes equal the input.
-pub(crate) struct Flow<'a> {
+pub struct Flow<'a> {
     input: &'a [u8],
     /// The number of input bytes that have been read into the buffer.
     read: usize,
     /// The number of bytes forwarded or removed.
-    pub(crate) gone: usize,
+    pub gone: usize,
 }
 
 impl<'a> Flow<'a> {
-    pub(crate) fn new(input: &'a [u8]) -> Flow<'a> {
+    pub fn new(input: &'a [u8]) -> Flow<'a> {
         Flow {
             input,
             read: 0,
@@ -28,7 +28,7 @@ impl<'a> Flow<'a> {
     }
 
     /// Reads up to `most` bytes into the buffer, and returns their number.
-    pub(crate) fn read(&mut self, buffer: &mut Buffer, most: usize) -> usize {
+    pub fn read(&mut self, buffer: &mut Buffer, most: usize) -> usize {
         let end = self.input.len().min(self.read.saturating_add(most));
         let read = buffer.push(self.input.get(self.read..end).unwrap_or_default());
         self.read += read;
@@ -37,7 +37,7 @@ impl<'a> Flow<'a> {
 
     /// Forwards the buffered bytes that the parser has approved, and returns whether there were
     /// any.
-    pub(crate) fn write(&mut self, buffer: &mut Buffer) -> bool {
+    pub fn write(&mut self, buffer: &mut Buffer) -> bool {
         let cleared = buffer.cleared();
         let count = cleared.len();
         let came = self.input.get(self.gone..self.gone + count);
@@ -48,14 +48,14 @@ impl<'a> Flow<'a> {
     }
 
     /// Whether all of the fuzzer's input has been read into the buffer.
-    pub(crate) fn is_read(&self) -> bool {
+    pub fn is_read(&self) -> bool {
         self.read == self.input.len()
     }
 }
 
 /// Splits fuzzer input into a dialogue. Returns each side's bytes, and the pieces in order as side
 /// and length. A record is a header byte (highest bit: side; other bits: length) and its data.
-pub(crate) fn two_sides(mut records: &[u8]) -> ([Vec<u8>; 2], Vec<(usize, usize)>) {
+pub fn two_sides(mut records: &[u8]) -> ([Vec<u8>; 2], Vec<(usize, usize)>) {
     let (mut said, mut pieces) = ([Vec::new(), Vec::new()], Vec::new());
     while let Some((&record, after)) = records.split_first() {
         let (side, count) = (usize::from(record >> 7), usize::from(record & 0x7f));

@@ -5,17 +5,17 @@ use std::cmp::Ordering;
 use lockd_protocol::types::Token;
 
 /// The state of a fence. A server without one has no rules, no version, and the token 0.
-pub(crate) struct Installed {
-    pub(crate) has_rules: bool,
-    pub(crate) observes: bool,
+pub struct Installed {
+    pub has_rules: bool,
+    pub observes: bool,
     /// The fence's version, compared with the one that this program installs.
-    pub(crate) version: Option<Ordering>,
-    pub(crate) highest: Token,
+    pub version: Option<Ordering>,
+    pub highest: Token,
 }
 
 /// The reason why jobs cannot log in under a lock as a certain user.
 #[derive(Clone, Copy)]
-pub(crate) enum Unfit {
+pub enum Unfit {
     Missing,
     Administrator,
     Superuser,

@@ -60,10 +60,10 @@ pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(120);
 pub(crate) const HOLD_ANSWERING_MAX: Duration = Duration::from_secs(40);
 
 /// Pause between two tests of a held session's limits, and between its calls to the lock service.
-pub(crate) const HOLD_PAUSE: Duration = Duration::from_millis(500);
+pub const HOLD_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long a client may take to read its last messages while its held transaction keeps row locks.
-pub(crate) const HOLD_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const HOLD_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Pause between two warnings about a certificate that expires soon.
 pub const EXPIRY_REPORT_PAUSE: Duration = Duration::from_secs(24 * 60 * 60);
@@ -142,7 +142,7 @@ pub const STALL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
 pub const LINGERING_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long the server may take over a login before that counts as a stall.
-pub(crate) const STALL_PATIENCE: Duration = Duration::from_secs(3);
+pub const STALL_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The shortest `handshake_timeout` or `admission_timeout` beside a `stall_timeout`.
 pub(crate) const TIMEOUT_BESIDE_STALL_MIN: Duration = Duration::from_secs(5);

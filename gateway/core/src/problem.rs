@@ -3,7 +3,7 @@
 use lockd_fence::refusal::Refusal;
 use lockd_origin::problem::{Kind, Problem};
 
-pub(crate) fn of(refusal: &Refusal) -> Problem {
+pub fn of(refusal: &Refusal) -> Problem {
     let detail = refusal.to_string();
     match refusal {
         Refusal::Stale {

@@ -7,17 +7,17 @@
 //! any kind.
 
 mod capacity;
-pub(crate) mod cells;
+pub mod cells;
 mod checking;
 pub(crate) mod error;
 mod following;
-pub(crate) mod in_use;
-pub(crate) mod lock_service;
+pub mod in_use;
+pub mod lock_service;
 mod pending;
 mod rechecking;
 mod reloading;
-pub(crate) mod served;
-pub(crate) mod server_certificates;
+pub mod served;
+pub mod server_certificates;
 mod signals;
 
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ use self::rechecking::Rechecks;
 use self::reloading::Reloads;
 use self::served::Served;
 pub use self::server_certificates::Unverified;
-pub(crate) use self::signals::Ends;
+pub use self::signals::Ends;
 use crate::config::Config;
 use crate::net::draining::Draining;
 use crate::net::listen::{Address, Entrance, Listener, Serving};
@@ -106,7 +106,7 @@ pub async fn bind(config: &Config) -> Result<(Address, Serving), ServeError> {
 }
 
 /// Like [`bind`], but names the status socket after the `forwarder` to which clients connect.
-pub(crate) async fn bind_behind(
+pub async fn bind_behind(
     config: &Config,
     forwarder: Option<SocketAddr>,
 ) -> Result<(Address, Serving), ServeError> {

@@ -22,7 +22,7 @@ pub struct RowLock {
 
 /// A piece of the template for a row's lock name: literal text or a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Piece<'a> {
+pub enum Piece<'a> {
     Text(&'a str),
     /// A placeholder in a lock's name that stands for the row's value in this column.
     Column(&'a str),
@@ -58,7 +58,7 @@ impl RowLock {
     }
 
     /// Returns the lock's template as written in the configuration.
-    pub(crate) fn as_str(&self) -> &str {
+    pub fn as_str(&self) -> &str {
         &self.text
     }
 
@@ -71,10 +71,7 @@ impl RowLock {
 
     /// Returns this lock name template with its columns renamed, or `None` if a column has no
     /// counterpart.
-    pub(crate) fn named_by<'a>(
-        &self,
-        counterpart: impl Fn(&str) -> Option<&'a str>,
-    ) -> Option<RowLock> {
+    pub fn named_by<'a>(&self, counterpart: impl Fn(&str) -> Option<&'a str>) -> Option<RowLock> {
         let mut text = String::new();
         for piece in self.pieces() {
             match piece {
@@ -89,7 +86,7 @@ impl RowLock {
     }
 
     /// Splits the lock name template into literal text and column placeholders, in order.
-    pub(crate) fn pieces(&self) -> impl Iterator<Item = Piece<'_>> {
+    pub fn pieces(&self) -> impl Iterator<Item = Piece<'_>> {
         self.text.split_inclusive('}').flat_map(|part| {
             let column = part.strip_suffix('}').and_then(|part| part.split_once('{'));
             let (text, column) = match column {
@@ -250,7 +247,7 @@ pub fn rule_for<'a>(rules: &'a [TableRule], schema: &str, table: &str) -> Option
 }
 
 /// Whether a name matches a pattern in which `*` stands for any text.
-pub(crate) fn matches_pattern(pattern: &str, name: &str) -> bool {
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
     let Some((first, others)) = pattern.split_once('*') else {
         return pattern == name;
     };
@@ -273,17 +270,17 @@ impl fmt::Display for TableRule {
 /// A guard rule of any kind of server.
 pub struct Guard {
     /// A description of the guarded resource, for messages.
-    pub(crate) resource: String,
+    pub resource: String,
     /// The locks that cover the resource, as written in the configuration.
-    pub(crate) locks: String,
+    pub locks: String,
     /// A pattern that matches all of the rule's locks.
-    pub(crate) pattern: LockPattern,
+    pub pattern: LockPattern,
 }
 
 impl Guard {
     /// Converts a table's rule into generic guard rules: one for its ordinary locks, then one for
     /// the lock that covers all rows, if it has one.
-    pub(crate) fn of_table(rule: &TableRule) -> impl Iterator<Item = Guard> + use<> {
+    pub fn of_table(rule: &TableRule) -> impl Iterator<Item = Guard> + use<> {
         let migration = rule.lock.migration_lock().map(|lock| Guard {
             resource: rule.to_string(),
             locks: lock.as_str().to_owned(),

@@ -205,12 +205,12 @@ impl Upstream {
     }
 
     /// Describes the way to the server, if that is an SQL server.
-    pub(crate) fn sql_server(&self) -> Option<Remote<'_>> {
+    pub fn sql_server(&self) -> Option<Remote<'_>> {
         self.remote().filter(|_| self.kind().is_sql)
     }
 
     /// Whether this is an SQL server without guard rules, where only tickets need the fence.
-    pub(crate) fn fences_only_tickets(&self) -> bool {
+    pub fn fences_only_tickets(&self) -> bool {
         self.kind().is_sql && self.rule_locks().is_empty()
     }
 

@@ -9,24 +9,24 @@
 //! `endpoint` and `marks` serve the monitoring pages. `findings`, `health` and `certificates`
 //! report problems with the fence and with expiring certificates.
 
-pub(crate) mod advice;
+pub mod advice;
 mod carriers;
-pub(crate) mod certificates;
+pub mod certificates;
 mod client;
 pub(crate) mod endpoint;
 mod fence;
 mod fenced_out;
 pub mod findings;
-pub(crate) mod health;
+pub mod health;
 mod marks;
 mod metrics;
 mod old_holders;
 mod presented;
-pub(crate) mod readiness;
+pub mod readiness;
 mod refusals;
 mod spans;
 mod stale_locks;
-pub(crate) mod watched;
+pub mod watched;
 mod who;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -36,15 +36,15 @@ use prometheus_client::metrics::gauge::Gauge;
 use serde::{Deserialize, Serialize};
 
 pub use self::carriers::{Carried, Carrier};
-pub(crate) use self::client::Client;
-pub(crate) use self::fence::sort_newest_first;
+pub use self::client::Client;
+pub use self::fence::sort_newest_first;
 pub use self::fence::{LockFence, Mark, Selection};
 pub use self::fenced_out::{Consequence, FencedOut, Side};
 pub(crate) use self::metrics::Outcome;
 pub(crate) use self::old_holders::Overtaken;
 pub use self::refusals::{Cause, Listed};
-pub(crate) use self::spans::Work;
-pub(crate) use self::who::Who;
+pub use self::spans::Work;
+pub use self::who::Who;
 
 use self::carriers::Carriers;
 use self::fenced_out::History;
@@ -58,7 +58,7 @@ use crate::limits::{
 
 /// The metrics, refusals and ticket holders of one gateway.
 pub struct Telemetry {
-    pub(crate) metrics: Metrics,
+    pub metrics: Metrics,
     refusals: Mutex<Refusals>,
     history: Mutex<History>,
     carriers: Carriers,
@@ -103,15 +103,15 @@ impl Drop for Connected {
 
 /// The description of one refusal, for the log and the metrics.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Refused<'a> {
+pub struct Refused<'a> {
     /// The refusal's error code, such as `FN001`.
-    pub(crate) code: &'a str,
+    pub code: &'a str,
     /// The table, key or path that was to be written; empty if a ticket was refused.
-    pub(crate) resource: &'a str,
+    pub resource: &'a str,
     /// The lock whose ticket is at fault, if it is known.
-    pub(crate) lock: &'a str,
+    pub lock: &'a str,
     /// The error message that the client got, which includes the tokens.
-    pub(crate) text: &'a str,
+    pub text: &'a str,
 }
 
 impl Telemetry {
@@ -190,7 +190,7 @@ impl Telemetry {
     }
 
     /// Counts and logs a refusal. Also records the holder if `ticket` names its stale ticket.
-    pub(crate) fn refused(&self, who: &Who, refused: Refused<'_>, ticket: Option<Overtaken<'_>>) {
+    pub fn refused(&self, who: &Who, refused: Refused<'_>, ticket: Option<Overtaken<'_>>) {
         let is_logged = self.count_refusal(who, refused, false);
         let record = ticket.and_then(|it| self.note_client(who, it, Consequence::Refused));
         if let Some(record) = record.filter(|it| !is_logged || it.outcome != Consequence::Refused) {
@@ -199,7 +199,7 @@ impl Telemetry {
     }
 
     /// Counts and logs a request that has passed only because the guard rules observe.
-    pub(crate) fn observed(&self, who: &Who, refused: Refused<'_>) {
+    pub fn observed(&self, who: &Who, refused: Refused<'_>) {
         self.count_refusal(who, refused, true);
     }
 

@@ -4,7 +4,7 @@ mod option_files;
 mod url;
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use gateway_core::config::kind::{Context, RawSection};
 use gateway_core::config::server::{SectionName, UpstreamTls};
@@ -15,10 +15,10 @@ use mysql_async::Opts;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-pub(crate) use self::option_files::password as client_password;
-pub(crate) use self::url::MysqlUrl;
+pub use self::option_files::password as client_password;
+pub use self::url::MysqlUrl;
 
-pub(super) const PORT_DEFAULT: u16 = 3306;
+pub const PORT_DEFAULT: u16 = 3306;
 
 /// A MariaDB server, and the guard rules for its tables.
 #[derive(Clone, Debug, PartialEq)]
@@ -222,6 +222,8 @@ fn table_rule(table: &str, guard: &RawGuard, database: Option<&str>) -> Result<T
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use gateway_core::config::{Config, ConfigError, Kinds};
     use gateway_core::store;
 

@@ -40,7 +40,7 @@ use self::fence::session::{Session, Writer};
 use self::fence::vouching;
 use self::relay::shell::Shell;
 pub use self::section::KIND;
-pub(crate) use self::setup::{administrator, cells, survey};
+pub use self::setup::{administrator, cells, survey};
 pub use self::setup::{check, install, uninstall};
 use self::wire::authentication::{AtLimit, Authenticated, AuthenticationError, Greeted};
 pub use self::wire::connection;
@@ -57,7 +57,7 @@ pub mod limits;
 mod relay;
 mod section;
 mod setup;
-pub(crate) mod wire;
+pub mod wire;
 
 /// A gateway in front of one server.
 pub type Gateway = gateway::Gateway<Mysql>;
@@ -177,7 +177,7 @@ impl Backend for Mysql {
     }
 
     async fn serve_client(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
-        let beginning = Box::pin(Arc::clone(&gateway).begin(stream, peer));
+        let beginning = Box::pin(begin(Arc::clone(&gateway), stream, peer));
         if let Some(shell) = gateway.begun(peer, beginning).await {
             Box::pin(shell.run()).await.log(peer);
         }
@@ -193,164 +193,158 @@ impl Mysql {
     }
 }
 
-impl Gateway {
-    /// Handles a connection from its first byte until the session is ready to be relayed.
-    #[expect(clippy::result_large_err, reason = "it returns the client's stream")]
-    async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Shell, NoSession> {
-        let (begun, mut early) = (Instant::now(), Vec::new());
-        loop {
-            let gateway = match self.after_stall(&mut client, &mut early).await {
-                Ok(gateway) => gateway,
-                Err(reason) => return Err(no_server(client, format!("FN004: {reason}"))),
-            };
-            if let Some(objection) = gateway.health.objection() {
-                return Err(no_server(client, format!("FN004: {objection}")));
-            }
-            let changes = self.primary.changes();
-            let dialling = Box::pin(async {
-                let (mut server, port) = authentication::dial(&gateway.server.target).await?;
-                Ok::<_, DialError>((authentication::greeting(&mut server).await, server, port))
-            });
-            let error = match lingering::attend(&mut client, &mut early, dialling).await {
-                _ if !early.is_empty() => {
-                    let reason = "the client has sent data before the server's greeting";
-                    return Err(no_server(client, reason.into()));
-                }
-                Ok(Ok((greeted, server, port))) => {
-                    return gateway
-                        .authenticate(client, peer, greeted, server, port)
-                        .await;
-                }
-                Ok(Err(error)) => error.to_string(),
-                // The client has seen nothing of the former primary, so the new one can serve it.
-                Err(_) if self.primary.changes() != changes => continue,
-                Err(why) => return Err(no_server(client, format!("FN004: {why}"))),
-            };
-            // The listen queue of a stalled server may be full.
-            if self.primary.is_stalled() && lingering::extend() {
-                tokio::time::sleep(SURVEY_PAUSE_MIN).await;
-            } else if !self.primary.is_worth_redial(begun).await {
-                return Err(no_server(client, error));
-            }
+/// Handles a connection from its first byte until the session is ready to be relayed.
+#[expect(clippy::result_large_err, reason = "it returns the client's stream")]
+async fn begin(gateway: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Shell, NoSession> {
+    let (begun, mut early) = (Instant::now(), Vec::new());
+    loop {
+        let newest = match gateway.after_stall(&mut client, &mut early).await {
+            Ok(newest) => newest,
+            Err(reason) => return Err(no_server(client, format!("FN004: {reason}"))),
+        };
+        if let Some(objection) = newest.health.objection() {
+            return Err(no_server(client, format!("FN004: {objection}")));
         }
-    }
-
-    #[expect(clippy::result_large_err, reason = "it returns the client's stream")]
-    async fn authenticate(
-        self: Arc<Gateway>,
-        client: Wire,
-        peer: Peer,
-        greeted: Result<Greeted, String>,
-        server: Wire,
-        port: Option<u16>,
-    ) -> Result<Shell, NoSession> {
-        let greeting = match greeted {
-            Ok(Greeted::Hello(greeting)) => greeting,
-            Ok(Greeted::No(message)) => {
-                let reason = "the database server refuses new logins".to_owned();
-                return Err(NoSession::Tell(Stream::Plain(client), message, reason));
-            }
-            Err(reason) => return Err(no_server(client, reason)),
-        };
-        let own = self.server.own_certificate.as_ref();
-        // Some of MySQL's authentication methods need the client's and the server's connection to
-        // be both secure, or neither.
-        let protected = self.server.target_for(&greeting, true).wants_tls() || port.is_none();
-        let own = own.filter(|_| greeting.is_of_mariadb() || protected);
-        let acceptor = match own {
-            Some(own) => Some(TlsAcceptor::from(Arc::clone(&own.config))),
-            None => self.tls.clone(),
-        };
-        let is_remote = locality::is_remote(&client, peer);
-        let relaying = authentication::relay(client, server, &greeting, &self, acceptor, is_remote);
-        let mut authenticated = match relaying.await {
-            Ok(authenticated) => authenticated,
-            Err(error) => return Err(Box::pin(self.refuse(error, peer)).await),
-        };
-        let who = Who::new(peer, &authenticated.name.user, &authenticated.application);
-        let client = Client::new(Arc::clone(&self.telemetry), who);
-        let writer = Writer::new(authenticated.connection, port);
-        let mut session = Session::new(Arc::clone(&self), writer, client);
-        if let Err(unwelcome) = self.welcome(&mut session, &mut authenticated, own).await {
-            session.end();
-            let (message, reason) = messages::unwelcome(authenticated.sequence, &unwelcome);
-            return Err(NoSession::Tell(authenticated.client, message, reason));
-        }
-        Ok(Shell::new(authenticated, session))
-    }
-
-    /// Admits an authenticated login. `own` is the self-signed certificate that it was offered.
-    async fn welcome(
-        &self,
-        session: &mut Session,
-        login: &mut Authenticated,
-        own: Option<&OwnCertificate>,
-    ) -> Result<(), Unwelcome> {
-        let own = own.filter(|_| login.by_mariadb && matches!(login.client, Stream::Client(_)));
-        let welcome = Box::pin(async {
-            let (server, tickets) = (&mut login.server, login.tickets.as_deref());
-            proof::require(login.proof, server, login.dialect).await?;
-            session
-                .welcome(server, login.dialect, &login.name, tickets)
-                .await?;
-            let proof = match own {
-                Some(own) => {
-                    let vouched = vouching::Login {
-                        connection: login.connection,
-                        scramble: &login.scramble,
-                        certificate: &own.der,
-                    };
-                    vouched.proof(&self.admin, server, login.dialect).await?
-                }
-                None => None,
-            };
-            if let Err(refusal) = session.confirm_after_wait().await {
-                session.client.refused_login(&refusal, &login.name.claims);
-                return Err(Unwelcome::Login(refusal));
-            }
-            Ok(proof)
+        let changes = gateway.primary.changes();
+        let dialling = Box::pin(async {
+            let (mut server, port) = authentication::dial(&newest.server.target).await?;
+            Ok::<_, DialError>((authentication::greeting(&mut server).await, server, port))
         });
-        let welcome = lingering::attend(&mut login.client, &mut login.client_ahead, welcome).await;
-        if let Some(proof) =
-            welcome.map_err(|why| Unwelcome::Login(Refusal::Unavailable(why)))??
-        {
-            login.prove(&proof);
-        }
-        Ok(())
-    }
-
-    /// Builds the answer to a failed login.
-    async fn refuse(self: Arc<Gateway>, error: AuthenticationError, peer: Peer) -> NoSession {
-        match error {
-            AuthenticationError::Quiet(reason) => NoSession::Quiet(reason),
-            AuthenticationError::Unwelcome(client, sequence, why) => {
-                let (message, reason) = messages::unwelcome(sequence, &why);
-                NoSession::Tell(client, message, reason)
+        let error = match lingering::attend(&mut client, &mut early, dialling).await {
+            _ if !early.is_empty() => {
+                let reason = "the client has sent data before the server's greeting";
+                return Err(no_server(client, reason.into()));
             }
-            AuthenticationError::Tell(client, sequence, reason) => {
-                NoSession::Tell(client, messages::no_session(sequence, &reason), reason)
+            Ok(Ok((greeted, server, port))) => {
+                return authenticate(newest, client, peer, greeted, server, port).await;
             }
-            AuthenticationError::AtLimit(refused) => self.refuse_at_limit(*refused, peer).await,
+            Ok(Err(error)) => error.to_string(),
+            // The client has seen nothing of the former primary, so the new one can serve it.
+            Err(_) if gateway.primary.changes() != changes => continue,
+            Err(why) => return Err(no_server(client, format!("FN004: {why}"))),
+        };
+        // The listen queue of a stalled server may be full.
+        if gateway.primary.is_stalled() && lingering::extend() {
+            tokio::time::sleep(SURVEY_PAUSE_MIN).await;
+        } else if !gateway.primary.is_worth_redial(begun).await {
+            return Err(no_server(client, error));
         }
     }
+}
 
-    /// Ends the connections of earlier holders, so that the client's next login finds room.
-    ///
-    /// The gateway does not repeat the login itself. The client has the refused connection's ID
-    /// from the greeting, so its `KILL QUERY` for a timeout or Ctrl-C would cancel nothing.
-    async fn refuse_at_limit(self: Arc<Gateway>, mut refused: AtLimit, peer: Peer) -> NoSession {
-        let who = Who::new(peer, &refused.name.user, &refused.application);
-        let client = Client::new(Arc::clone(&self.telemetry), who);
-        let session = Session::new(self, Writer::unconnected(), client);
-        let mut reason = "the account has reached a limit of the database server".to_owned();
-        let tickets = refused.tickets.as_deref();
-        let making_room = Box::pin(session.make_room(&refused.name, tickets));
-        if lingering::attend(&mut refused.client, &mut Vec::new(), making_room).await == Ok(true) {
-            reason += "; earlier holders of its locks are now shut out, so it can try again";
-            refused.error = messages::with_room_made(&refused.error);
+#[expect(clippy::result_large_err, reason = "it returns the client's stream")]
+async fn authenticate(
+    gateway: Arc<Gateway>,
+    client: Wire,
+    peer: Peer,
+    greeted: Result<Greeted, String>,
+    server: Wire,
+    port: Option<u16>,
+) -> Result<Shell, NoSession> {
+    let greeting = match greeted {
+        Ok(Greeted::Hello(greeting)) => greeting,
+        Ok(Greeted::No(message)) => {
+            let reason = "the database server refuses new logins".to_owned();
+            return Err(NoSession::Tell(Stream::Plain(client), message, reason));
         }
-        NoSession::Tell(refused.client, refused.error, reason)
+        Err(reason) => return Err(no_server(client, reason)),
+    };
+    let own = gateway.server.own_certificate.as_ref();
+    // Some of MySQL's authentication methods need the client's and the server's connection to
+    // be both secure, or neither.
+    let protected = gateway.server.target_for(&greeting, true).wants_tls() || port.is_none();
+    let own = own.filter(|_| greeting.is_of_mariadb() || protected);
+    let acceptor = match own {
+        Some(own) => Some(TlsAcceptor::from(Arc::clone(&own.config))),
+        None => gateway.tls.clone(),
+    };
+    let is_remote = locality::is_remote(&client, peer);
+    let relaying = authentication::relay(client, server, &greeting, &gateway, acceptor, is_remote);
+    let mut authenticated = match relaying.await {
+        Ok(authenticated) => authenticated,
+        Err(error) => return Err(Box::pin(refuse(gateway, error, peer)).await),
+    };
+    let who = Who::new(peer, &authenticated.name.user, &authenticated.application);
+    let client = Client::new(Arc::clone(&gateway.telemetry), who);
+    let writer = Writer::new(authenticated.connection, port);
+    let mut session = Session::new(Arc::clone(&gateway), writer, client);
+    if let Err(unwelcome) = welcome(&gateway, &mut session, &mut authenticated, own).await {
+        session.end();
+        let (message, reason) = messages::unwelcome(authenticated.sequence, &unwelcome);
+        return Err(NoSession::Tell(authenticated.client, message, reason));
     }
+    Ok(Shell::new(authenticated, session))
+}
+
+/// Admits an authenticated login. `own` is the self-signed certificate that it was offered.
+async fn welcome(
+    gateway: &Gateway,
+    session: &mut Session,
+    login: &mut Authenticated,
+    own: Option<&OwnCertificate>,
+) -> Result<(), Unwelcome> {
+    let own = own.filter(|_| login.by_mariadb && matches!(login.client, Stream::Client(_)));
+    let welcome = Box::pin(async {
+        let (server, tickets) = (&mut login.server, login.tickets.as_deref());
+        proof::require(login.proof, server, login.dialect).await?;
+        session
+            .welcome(server, login.dialect, &login.name, tickets)
+            .await?;
+        let proof = match own {
+            Some(own) => {
+                let vouched = vouching::Login {
+                    connection: login.connection,
+                    scramble: &login.scramble,
+                    certificate: &own.der,
+                };
+                vouched.proof(&gateway.admin, server, login.dialect).await?
+            }
+            None => None,
+        };
+        if let Err(refusal) = session.confirm_after_wait().await {
+            session.client.refused_login(&refusal, &login.name.claims);
+            return Err(Unwelcome::Login(refusal));
+        }
+        Ok(proof)
+    });
+    let welcome = lingering::attend(&mut login.client, &mut login.client_ahead, welcome).await;
+    if let Some(proof) = welcome.map_err(|why| Unwelcome::Login(Refusal::Unavailable(why)))?? {
+        login.prove(&proof);
+    }
+    Ok(())
+}
+
+/// Builds the answer to a failed login.
+async fn refuse(gateway: Arc<Gateway>, error: AuthenticationError, peer: Peer) -> NoSession {
+    match error {
+        AuthenticationError::Quiet(reason) => NoSession::Quiet(reason),
+        AuthenticationError::Unwelcome(client, sequence, why) => {
+            let (message, reason) = messages::unwelcome(sequence, &why);
+            NoSession::Tell(client, message, reason)
+        }
+        AuthenticationError::Tell(client, sequence, reason) => {
+            NoSession::Tell(client, messages::no_session(sequence, &reason), reason)
+        }
+        AuthenticationError::AtLimit(refused) => refuse_at_limit(gateway, *refused, peer).await,
+    }
+}
+
+/// Ends the connections of earlier holders, so that the client's next login finds room.
+///
+/// The gateway does not repeat the login itself. The client has the refused connection's ID
+/// from the greeting, so its `KILL QUERY` for a timeout or Ctrl-C would cancel nothing.
+async fn refuse_at_limit(gateway: Arc<Gateway>, mut refused: AtLimit, peer: Peer) -> NoSession {
+    let who = Who::new(peer, &refused.name.user, &refused.application);
+    let client = Client::new(Arc::clone(&gateway.telemetry), who);
+    let session = Session::new(gateway, Writer::unconnected(), client);
+    let mut reason = "the account has reached a limit of the database server".to_owned();
+    let tickets = refused.tickets.as_deref();
+    let making_room = Box::pin(session.make_room(&refused.name, tickets));
+    if lingering::attend(&mut refused.client, &mut Vec::new(), making_room).await == Ok(true) {
+        reason += "; earlier holders of its locks are now shut out, so it can try again";
+        refused.error = messages::with_room_made(&refused.error);
+    }
+    NoSession::Tell(refused.client, refused.error, reason)
 }
 
 /// Refuses a client with an error packet in place of the server's greeting.

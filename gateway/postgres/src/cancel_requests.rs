@@ -88,51 +88,54 @@ enum Stage {
     Overtaken,
 }
 
-impl Gateway {
-    /// Handles a client's cancel request, and closes its connection.
-    pub(super) async fn take_cancel_request(&self, mut client: Stream, key: &[u8], peer: Peer) {
-        let (key, limits) = (Key::find(key), &self.server.cancel_limits);
-        let is_foreign = !key.state.borrow().has_session;
-        let place = is_foreign.then(|| Arc::clone(&limits.foreign).try_acquire_owned());
-        if matches!(place, Some(Err(_))) {
-            let sent = timeout(self.handshake_timeout, self.cancel(&key.bytes)).await;
-            if let Err(error) = sent.unwrap_or_else(|late| Err(late.to_string())) {
-                return log_loss(peer, &error);
-            }
-        } else if !cancels::deliver(&key.bytes) {
-            if key.update(State::request) {
-                let (key, target) = (Arc::clone(&key), self.server.target.clone());
-                let (connections, limit) = (Arc::clone(&limits.connections), self.longest_wait());
-                tasks::spawn(async move {
-                    let _place = place;
-                    key.send_all(&target, &connections, limit, peer).await;
-                });
-            }
-            let is_handled = timeout(STALL_PATIENCE, key.until(State::is_idle)).await;
-            // Waiting clients must leave connections for the requests of this gateway's sessions.
-            if is_handled.is_err()
-                && is_foreign
-                && let Ok(_place) = limits.foreign.try_acquire()
-            {
-                drop(client.take_phases());
-                tokio::select! {
-                    () = key.until(State::is_idle) => {}
-                    _ = client.read_u8() => {}
-                }
+/// Handles a client's cancel request, and closes its connection.
+pub(super) async fn take_cancel_request(
+    gateway: &Gateway,
+    mut client: Stream,
+    key: &[u8],
+    peer: Peer,
+) {
+    let (key, limits) = (Key::find(key), &gateway.server.cancel_limits);
+    let is_foreign = !key.state.borrow().has_session;
+    let place = is_foreign.then(|| Arc::clone(&limits.foreign).try_acquire_owned());
+    if matches!(place, Some(Err(_))) {
+        let sent = timeout(gateway.handshake_timeout, cancel(gateway, &key.bytes)).await;
+        if let Err(error) = sent.unwrap_or_else(|late| Err(late.to_string())) {
+            return log_loss(peer, &error);
+        }
+    } else if !cancels::deliver(&key.bytes) {
+        if key.update(State::request) {
+            let (key, target) = (Arc::clone(&key), gateway.server.target.clone());
+            let (connections, limit) = (Arc::clone(&limits.connections), gateway.longest_wait());
+            tasks::spawn(async move {
+                let _place = place;
+                key.send_all(&target, &connections, limit, peer).await;
+            });
+        }
+        let is_handled = timeout(STALL_PATIENCE, key.until(State::is_idle)).await;
+        // Waiting clients must leave connections for the requests of this gateway's sessions.
+        if is_handled.is_err()
+            && is_foreign
+            && let Ok(_place) = limits.foreign.try_acquire()
+        {
+            drop(client.take_phases());
+            tokio::select! {
+                () = key.until(State::is_idle) => {}
+                _ = client.read_u8() => {}
             }
         }
-        // libpq reports success only if the TLS session is closed properly.
-        self.dismiss(client, &[]).await;
     }
+    // libpq reports success only if the TLS session is closed properly.
+    gateway.dismiss(client, &[]).await;
+}
 
-    /// Makes one attempt to cancel a session's statement, in the gateway or on the server.
-    pub(super) async fn cancel(&self, key: &[u8]) -> Result<(), String> {
-        if cancels::deliver(key) {
-            return Ok(());
-        }
-        let server = upstream::dial(&self.server.target).await;
-        send(server.map_err(|error| error.to_string())?, key).await
+/// Makes one attempt to cancel a session's statement, in the gateway or on the server.
+pub(super) async fn cancel(gateway: &Gateway, key: &[u8]) -> Result<(), String> {
+    if cancels::deliver(key) {
+        return Ok(());
     }
+    let server = upstream::dial(&gateway.server.target).await;
+    send(server.map_err(|error| error.to_string())?, key).await
 }
 
 impl Limits {

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
 use self::url::PORT_DEFAULT;
-pub(crate) use self::url::{Parameters, PostgresUrl};
+pub use self::url::{Parameters, PostgresUrl};
 
 /// How the database identifies a writer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]

@@ -50,14 +50,17 @@ use tokio::time::Instant;
 
 pub use self::fence::admin;
 use self::fence::admin::Admin;
+use self::fence::admitting;
+use self::fence::identity;
 use self::fence::identity::Facts;
 use self::fence::incarnation;
 use self::fence::incarnation::Reached;
+use self::fence::replacement;
 use self::fence::session::{Session, Writer};
 use self::relay::places::Places;
 use self::relay::shell::Shell;
 pub use self::section::KIND;
-pub(crate) use self::setup::{cells, encryption, survey};
+pub use self::setup::{cells, encryption, survey};
 pub use self::setup::{check, install, sql, uninstall};
 use self::wire::authentication::{Authenticated, Authentication, AuthenticationError};
 use self::wire::messages::significant;
@@ -78,7 +81,7 @@ pub mod limits;
 mod relay;
 mod section;
 mod setup;
-pub(crate) mod wire;
+pub mod wire;
 
 /// A gateway in front of one database.
 pub type Gateway = gateway::Gateway<Postgres>;
@@ -178,7 +181,7 @@ impl Backend for Postgres {
     }
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
-        gateway.shut_out_older(set).await
+        admitting::shut_out_older(gateway, set).await
     }
 
     async fn serve_client(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
@@ -189,14 +192,17 @@ impl Backend for Postgres {
         let (client, startup) = match gateway.begun(peer, opening).await {
             Some(Opening::Startup(client, startup)) => (client, startup),
             Some(Opening::Cancel(client, key)) => {
-                return Box::pin(gateway.take_cancel_request(client, &key, peer)).await;
+                return Box::pin(cancel_requests::take_cancel_request(
+                    &gateway, client, &key, peer,
+                ))
+                .await;
             }
             None => return,
         };
         let place = gateway.server.places.take(gateway.handshake_timeout).await;
         let beginning = Box::pin(async {
             match place.is_some() {
-                true => gateway.begin(client, startup, peer).await,
+                true => begin(&gateway, client, startup, peer).await,
                 false => Err(too_many_clients(client)),
             }
         });
@@ -208,127 +214,122 @@ impl Backend for Postgres {
     async fn maintain(gateway: &Gateway) {
         tokio::join!(
             gateway.sweep(&gateway.admin),
-            gateway.fold_observed(),
-            gateway.watch_for_replacement()
+            fold_observed(gateway),
+            replacement::watch_for_replacement(gateway)
         );
     }
 }
 
-impl Gateway {
-    /// Periodically folds the refusals recorded in observe mode into counts, to save space.
-    async fn fold_observed(&self) {
-        if !self.server.observes {
-            return;
-        }
-        loop {
-            tokio::time::sleep(OBSERVED_FOLD_PAUSE).await;
-            if let Err(error) = self.admin.refusals(0).await {
-                tracing::warn!(
-                    %error,
-                    "cannot aggregate the writes that policy = \"observe\" has recorded for \
-                     `gateway refusals`; clients are not affected, and the gateway retries later"
-                );
-            }
-        }
+/// Periodically folds the refusals recorded in observe mode into counts, to save space.
+async fn fold_observed(gateway: &Gateway) {
+    if !gateway.server.observes {
+        return;
     }
-
-    /// Handles a connection from its start-up packet until the session is ready to be relayed.
-    #[expect(clippy::result_large_err, reason = "it returns the client's stream")]
-    async fn begin(
-        self: &Arc<Gateway>,
-        mut client: Stream,
-        mut startup: Startup,
-        peer: Peer,
-    ) -> Result<Option<Shell>, NoSession> {
-        // Whichever database pg_isready names, answer for the one that this gateway serves.
-        let is_probe = startup.asks_for_readiness();
-        if is_probe {
-            startup.set_database(&self.server.database);
-            lingering::give_up();
-        }
-        let mut ahead = Vec::new();
-        let (gateway, server) = match self.reach(&mut client, &mut ahead, is_probe).await {
-            Ok(reached) => reached,
-            Err(reason) => return Err(cannot_connect_now(client, &reason)),
-        };
-        gateway
-            .open_session(client, ahead, server, &startup, peer)
-            .await
-    }
-
-    /// Connects to the primary, and returns the gateway instance that serves it. Waits for a
-    /// stall or a failover in progress, unless the client is a readiness probe.
-    async fn reach(
-        self: &Arc<Gateway>,
-        client: &mut Stream,
-        ahead: &mut Vec<u8>,
-        is_probe: bool,
-    ) -> Result<(Arc<Gateway>, Stream), String> {
-        let deadline = Instant::now() + PRIMARY_WAIT;
-        if is_probe
-            && !self.primary.is_assumed()
-            && let Some(reason) = self.primary.absence()
-        {
-            return Err(reason);
-        }
-        loop {
-            let gateway = self.after_stall(client, ahead).await?;
-            let dialling = Box::pin(upstream::dial_for(&gateway.server.target, client));
-            let dialled = tokio::select! {
-                biased;
-                () = self.primary.changed() => continue,
-                dialled = lingering::attend(client, ahead, dialling) => dialled?,
-            };
-            match dialled {
-                Ok(server) => return Ok((gateway, server)),
-                // The listen queue of a stalled server may be full.
-                Err(_) if self.primary.is_stalled() && lingering::extend() => {}
-                Err(error) if is_probe || gateway.server.pooled || Instant::now() > deadline => {
-                    return Err(error.to_string());
-                }
-                Err(_) => self.primary.suspect(),
-            }
-            tokio::time::sleep(SURVEY_PAUSE_MIN).await;
-        }
-    }
-
-    /// Relays the login, and admits the tickets in the start-up packet.
-    #[expect(clippy::result_large_err, reason = "it returns the client's stream")]
-    async fn open_session(
-        self: &Arc<Gateway>,
-        mut client: Stream,
-        ahead: Vec<u8>,
-        mut server: Stream,
-        startup: &Startup,
-        peer: Peer,
-    ) -> Result<Option<Shell>, NoSession> {
-        if let Some((text, hint)) = self.forbids(&client, startup) {
-            return Err(refused(client, "28000", text, hint));
-        }
-        let is_in_other_database = startup.database() != self.server.database.as_bytes();
-        if is_in_other_database && self.has_rules() {
-            let text = format!(
-                "this gateway serves the database {:?} only, not {:?}",
-                self.server.database,
-                String::from_utf8_lossy(startup.database())
+    loop {
+        tokio::time::sleep(OBSERVED_FOLD_PAUSE).await;
+        if let Err(error) = gateway.admin.refusals(0).await {
+            tracing::warn!(
+                %error,
+                "cannot aggregate the writes that policy = \"observe\" has recorded for \
+                 `gateway refusals`; clients are not affected, and the gateway retries later"
             );
-            let hint = "Name that database in the connection.";
-            return Err(refused(client, "3D000", &text, hint));
         }
-        if let Some(objection) = self.health.objection() {
-            let hint = "Ask the operator of the gateway to run `gateway check`.";
-            return Err(refused(
-                client,
-                "FN004",
-                &format!("{objection} (FN004)"),
-                hint,
-            ));
+    }
+}
+
+/// Handles a connection from its start-up packet until the session is ready to be relayed.
+#[expect(clippy::result_large_err, reason = "it returns the client's stream")]
+async fn begin(
+    gateway: &Arc<Gateway>,
+    mut client: Stream,
+    mut startup: Startup,
+    peer: Peer,
+) -> Result<Option<Shell>, NoSession> {
+    // Whichever database pg_isready names, answer for the one that this gateway serves.
+    let is_probe = startup.asks_for_readiness();
+    if is_probe {
+        startup.set_database(&gateway.server.database);
+        lingering::give_up();
+    }
+    let mut ahead = Vec::new();
+    let (newest, server) = match reach(gateway, &mut client, &mut ahead, is_probe).await {
+        Ok(reached) => reached,
+        Err(reason) => return Err(cannot_connect_now(client, &reason)),
+    };
+    open_session(&newest, client, ahead, server, &startup, peer).await
+}
+
+/// Connects to the primary, and returns the gateway instance that serves it. Waits for a
+/// stall or a failover in progress, unless the client is a readiness probe.
+async fn reach(
+    gateway: &Arc<Gateway>,
+    client: &mut Stream,
+    ahead: &mut Vec<u8>,
+    is_probe: bool,
+) -> Result<(Arc<Gateway>, Stream), String> {
+    let deadline = Instant::now() + PRIMARY_WAIT;
+    if is_probe
+        && !gateway.primary.is_assumed()
+        && let Some(reason) = gateway.primary.absence()
+    {
+        return Err(reason);
+    }
+    loop {
+        let newest = gateway.after_stall(client, ahead).await?;
+        let dialling = Box::pin(upstream::dial_for(&newest.server.target, client));
+        let dialled = tokio::select! {
+            biased;
+            () = gateway.primary.changed() => continue,
+            dialled = lingering::attend(client, ahead, dialling) => dialled?,
+        };
+        match dialled {
+            Ok(server) => return Ok((newest, server)),
+            // The listen queue of a stalled server may be full.
+            Err(_) if gateway.primary.is_stalled() && lingering::extend() => {}
+            Err(error) if is_probe || newest.server.pooled || Instant::now() > deadline => {
+                return Err(error.to_string());
+            }
+            Err(_) => gateway.primary.suspect(),
         }
-        let who = Who::new(peer, startup.user(), startup.application());
-        let (mut authenticated, reached) = match self
-            .relay_authentication(&mut client, ahead, &mut server, startup, &who)
-            .await
-        {
+        tokio::time::sleep(SURVEY_PAUSE_MIN).await;
+    }
+}
+
+/// Relays the login, and admits the tickets in the start-up packet.
+#[expect(clippy::result_large_err, reason = "it returns the client's stream")]
+async fn open_session(
+    gateway: &Arc<Gateway>,
+    mut client: Stream,
+    ahead: Vec<u8>,
+    mut server: Stream,
+    startup: &Startup,
+    peer: Peer,
+) -> Result<Option<Shell>, NoSession> {
+    if let Some((text, hint)) = forbids(gateway, &client, startup) {
+        return Err(refused(client, "28000", text, hint));
+    }
+    let is_in_other_database = startup.database() != gateway.server.database.as_bytes();
+    if is_in_other_database && gateway.has_rules() {
+        let text = format!(
+            "this gateway serves the database {:?} only, not {:?}",
+            gateway.server.database,
+            String::from_utf8_lossy(startup.database())
+        );
+        let hint = "Name that database in the connection.";
+        return Err(refused(client, "3D000", &text, hint));
+    }
+    if let Some(objection) = gateway.health.objection() {
+        let hint = "Ask the operator of the gateway to run `gateway check`.";
+        return Err(refused(
+            client,
+            "FN004",
+            &format!("{objection} (FN004)"),
+            hint,
+        ));
+    }
+    let who = Who::new(peer, startup.user(), startup.application());
+    let (mut authenticated, reached) =
+        match relay_authentication(gateway, &mut client, ahead, &mut server, startup, &who).await {
             Ok(authenticated) => authenticated,
             Err(AuthenticationError::OverLimit(refused)) => {
                 let message = messages::message(messages::backend::ERROR, &refused.fields);
@@ -338,7 +339,7 @@ impl Gateway {
             Err(AuthenticationError::Server(error)) => {
                 // Suspect the primary: a load balancer that has no server accepts the connection,
                 // and then closes it.
-                self.primary.suspect();
+                gateway.primary.suspect();
                 let text = format!("the PostgreSQL server broke off the login: {error}");
                 return Err(cannot_connect_now(client, &text));
             }
@@ -351,17 +352,17 @@ impl Gateway {
                     "08P01",
                     &text,
                     "Check that [postgres] in the gateway's configuration names a PostgreSQL \
-                     server.",
+                 server.",
                 ));
             }
             Err(error @ AuthenticationError::Binding) => {
                 let hint = "Programs with libpq also take PGCHANNELBINDING=disable. Or put the \
-                            server's certificate and key in the gateway's [tls].";
+                        server's certificate and key in the gateway's [tls].";
                 return Err(refused(client, "28000", &error.to_string(), hint));
             }
             Err(error @ AuthenticationError::Md5) => {
                 let hint = "Set the role's password again with password_encryption = \
-                            'scram-sha-256'. In PgBouncer, set auth_type = scram-sha-256.";
+                        'scram-sha-256'. In PgBouncer, set auth_type = scram-sha-256.";
                 return Err(refused(client, "FN005", &error.to_string(), hint));
             }
             Err(error @ AuthenticationError::Unproven) => {
@@ -374,136 +375,139 @@ impl Gateway {
             }
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
-        match is_in_other_database {
-            true => gateway_core::net::authentications::record_in_other_database(),
-            false => gateway_core::net::authentications::record(),
-        }
-        let facts = Facts {
-            reached,
-            pid: authenticated.pid,
-            is_superuser: authenticated.superuser,
-            is_in_other_database,
+    match is_in_other_database {
+        true => gateway_core::net::authentications::record_in_other_database(),
+        false => gateway_core::net::authentications::record(),
+    }
+    let facts = Facts {
+        reached,
+        pid: authenticated.pid,
+        is_superuser: authenticated.superuser,
+        is_in_other_database,
+    };
+    let mut writer = Writer::new(facts, authenticated.cancel_key.clone());
+    let ahead = &mut authenticated.client_ahead;
+    if !startup.name.claims_locks()
+        && let Err((code, text)) = identify_at_start(gateway, &mut client, ahead, &mut writer).await
+    {
+        let record = Refused {
+            code,
+            resource: "",
+            lock: "",
+            text: &text,
         };
-        let mut writer = Writer::new(facts, authenticated.cancel_key.clone());
-        let ahead = &mut authenticated.client_ahead;
-        if !startup.name.claims_locks()
-            && let Err((code, text)) = self
-                .identify_at_start(&mut client, ahead, &mut writer)
-                .await
-        {
-            let record = Refused {
-                code,
-                resource: "",
-                lock: "",
-                text: &text,
-            };
-            self.telemetry.refused(&who, record, None);
-            let hint = "Ask the operator of the gateway.";
-            return Err(refused(client, code, &text, hint));
-        }
-        let seen = Client::new(Arc::clone(&self.telemetry), who);
-        let mut session = Session::new(Arc::clone(self), writer, seen);
-        let has_setup = self.setup_query(startup, authenticated.pid).is_some();
-        let admitting = Box::pin(async {
-            let tickets = startup.tickets.as_deref();
-            session.log_in(&startup.name, tickets).await?;
-            session.admit_connection().await?;
-            // The backend has run the slow `setup_query` during the admission.
-            if has_setup {
-                incarnation::skip_answer(&mut server, &mut authenticated.server_ahead).await?;
-            }
-            session.confirm_after_wait().await
-        });
-        let admitted = lingering::attend(&mut client, ahead, admitting).await;
-        if let Err(refusal) = admitted.unwrap_or_else(|why| Err(Refusal::Unavailable(why))) {
-            session.client.refused_login(&refusal, &startup.name.claims);
-            session.end();
-            let message = match startup.name.claims_locks() {
-                true => messages::login_refusal(&refusal),
-                false => messages::refusal(&refusal),
-            };
-            return Err(NoSession::Tell(client, message, refusal.to_string()));
-        }
-        Ok(Some(Shell::new(client, server, authenticated, session)))
+        gateway.telemetry.refused(&who, record, None);
+        let hint = "Ask the operator of the gateway.";
+        return Err(refused(client, code, &text, hint));
     }
-
-    /// Returns the message and hint for a login that must not reach the server.
-    fn forbids(&self, client: &Stream, startup: &Startup) -> Option<(&'static str, &'static str)> {
-        if self.lacks_tls(client) {
-            let hint = "Connect with sslmode=require or stronger.";
-            return Some(("this gateway accepts only connections with TLS", hint));
+    let seen = Client::new(Arc::clone(&gateway.telemetry), who);
+    let mut session = Session::new(Arc::clone(gateway), writer, seen);
+    let has_setup = setup_query(gateway, startup, authenticated.pid).is_some();
+    let admitting = Box::pin(async {
+        let tickets = startup.tickets.as_deref();
+        session.log_in(&startup.name, tickets).await?;
+        session.admit_connection().await?;
+        // The backend has run the slow `setup_query` during the admission.
+        if has_setup {
+            incarnation::skip_answer(&mut server, &mut authenticated.server_ahead).await?;
         }
-        // Refuse the gateway's own role: `pg_hba.conf` sees the gateway's address, and may admit
-        // that role without a password.
-        let is_own = significant(startup.user()) == significant(self.server.role.as_bytes());
-        (is_own && !self.server.shares_role).then_some((
-            "the gateway's own role cannot log in through the gateway",
-            "Log in as the application's role.",
-        ))
+        session.confirm_after_wait().await
+    });
+    let admitted = lingering::attend(&mut client, ahead, admitting).await;
+    if let Err(refusal) = admitted.unwrap_or_else(|why| Err(Refusal::Unavailable(why))) {
+        session.client.refused_login(&refusal, &startup.name.claims);
+        session.end();
+        let message = match startup.name.claims_locks() {
+            true => messages::login_refusal(&refusal),
+            false => messages::refusal(&refusal),
+        };
+        return Err(NoSession::Tell(client, message, refusal.to_string()));
     }
+    Ok(Some(Shell::new(client, server, authenticated, session)))
+}
 
-    /// Relays the authentication, and asks which server the connection has reached.
-    async fn relay_authentication(
-        self: &Arc<Gateway>,
-        client: &mut Stream,
-        mut ahead: Vec<u8>,
-        server: &mut Stream,
-        startup: &Startup,
-        who: &Who,
-    ) -> Result<(Authenticated, Option<Reached>), AuthenticationError> {
-        let packet = startup.encode();
-        let starting = upstream::start_authentication(&self.server.target, server, &packet);
-        let answer = lingering::attend(client, &mut ahead, Box::pin(starting)).await;
-        let answer = answer.map_err(AuthenticationError::Interrupted)?;
-        let answer = answer.map_err(AuthenticationError::Server)?;
-        let is_remote = locality::is_remote(client.wire_mut(), who.peer);
-        let state = Authentication::new(startup.name.claims_locks()).needing_proof(is_remote);
-        let mut authenticated =
-            match authentication::relay(client, server, ahead, answer, state).await {
-                Err(AuthenticationError::OverLimit(refused)) => {
-                    Box::pin(self.authenticate_over_limit(client, server, startup, who, refused))
-                        .await?
-                }
-                outcome => outcome?,
-            };
-        let setup = self.setup_query(startup, authenticated.pid);
-        let ahead = &mut authenticated.server_ahead;
-        let _turn = ServerTurn::begin();
-        let asking = incarnation::ask(server, ahead, setup.as_deref());
-        let reached = lingering::attend(client, &mut authenticated.client_ahead, asking).await;
-        let reached = reached.map_err(AuthenticationError::Interrupted)??;
-        Ok((authenticated, reached))
+/// Returns the message and hint for a login that must not reach the server.
+fn forbids(
+    gateway: &Gateway,
+    client: &Stream,
+    startup: &Startup,
+) -> Option<(&'static str, &'static str)> {
+    if gateway.lacks_tls(client) {
+        let hint = "Connect with sslmode=require or stronger.";
+        return Some(("this gateway accepts only connections with TLS", hint));
     }
+    // Refuse the gateway's own role: `pg_hba.conf` sees the gateway's address, and may admit
+    // that role without a password.
+    let is_own = significant(startup.user()) == significant(gateway.server.role.as_bytes());
+    (is_own && !gateway.server.shares_role).then_some((
+        "the gateway's own role cannot log in through the gateway",
+        "Log in as the application's role.",
+    ))
+}
 
-    /// Returns the query that a login under a lock runs first, if the backend `pid` is its own.
-    fn setup_query(&self, startup: &Startup, pid: Option<i32>) -> Option<String> {
-        let has_locks = startup.name.claims_locks() || startup.tickets.is_some();
-        pid.filter(|_| has_locks && self.server.mode != FenceMode::Transaction)
-            .map(connection_check)
-    }
-
-    /// Identifies a new session. With guard rules, fails with a code and a message if the session
-    /// cannot be fenced. Without them only its tickets are refused, and each ticket tries again.
-    async fn identify_at_start(
-        &self,
-        client: &mut Stream,
-        ahead: &mut Vec<u8>,
-        writer: &mut Writer,
-    ) -> Result<(), (&'static str, String)> {
-        if !self.enforces_rules() {
-            drop(tokio::time::timeout(IDENTIFY_PATIENCE, writer.identify(self)).await);
-            return Ok(());
+/// Relays the authentication, and asks which server the connection has reached.
+async fn relay_authentication(
+    gateway: &Arc<Gateway>,
+    client: &mut Stream,
+    mut ahead: Vec<u8>,
+    server: &mut Stream,
+    startup: &Startup,
+    who: &Who,
+) -> Result<(Authenticated, Option<Reached>), AuthenticationError> {
+    let packet = startup.encode();
+    let starting = upstream::start_authentication(&gateway.server.target, server, &packet);
+    let answer = lingering::attend(client, &mut ahead, Box::pin(starting)).await;
+    let answer = answer.map_err(AuthenticationError::Interrupted)?;
+    let answer = answer.map_err(AuthenticationError::Server)?;
+    let is_remote = locality::is_remote(client.wire_mut(), who.peer);
+    let state = Authentication::new(startup.name.claims_locks()).needing_proof(is_remote);
+    let mut authenticated = match authentication::relay(client, server, ahead, answer, state).await
+    {
+        Err(AuthenticationError::OverLimit(refused)) => {
+            Box::pin(connection_limit::authenticate_over_limit(
+                gateway, client, server, startup, who, refused,
+            ))
+            .await?
         }
-        let identified = lingering::attend(client, ahead, Box::pin(writer.identify(self))).await;
-        match identified.unwrap_or_else(|why| Err(Refusal::Unavailable(why))) {
-            Err(refusal) if refusal == Refusal::SUPERUSER => {
-                let text = "superusers are refused here: they could switch the fence off; log in \
-                            as an ordinary role, or connect to the server itself";
-                Err(("28000", text.to_owned()))
-            }
-            Err(refusal) => Err((refusal.code(), refusal.with_code())),
-            Ok(()) => Ok(()),
+        outcome => outcome?,
+    };
+    let setup = setup_query(gateway, startup, authenticated.pid);
+    let ahead = &mut authenticated.server_ahead;
+    let _turn = ServerTurn::begin();
+    let asking = incarnation::ask(server, ahead, setup.as_deref());
+    let reached = lingering::attend(client, &mut authenticated.client_ahead, asking).await;
+    let reached = reached.map_err(AuthenticationError::Interrupted)??;
+    Ok((authenticated, reached))
+}
+
+/// Returns the query that a login under a lock runs first, if the backend `pid` is its own.
+fn setup_query(gateway: &Gateway, startup: &Startup, pid: Option<i32>) -> Option<String> {
+    let has_locks = startup.name.claims_locks() || startup.tickets.is_some();
+    pid.filter(|_| has_locks && gateway.server.mode != FenceMode::Transaction)
+        .map(connection_check)
+}
+
+/// Identifies a new session. With guard rules, fails with a code and a message if the session
+/// cannot be fenced. Without them only its tickets are refused, and each ticket tries again.
+async fn identify_at_start(
+    gateway: &Gateway,
+    client: &mut Stream,
+    ahead: &mut Vec<u8>,
+    writer: &mut Writer,
+) -> Result<(), (&'static str, String)> {
+    if !identity::enforces_rules(gateway) {
+        drop(tokio::time::timeout(IDENTIFY_PATIENCE, writer.identify(gateway)).await);
+        return Ok(());
+    }
+    let identified = lingering::attend(client, ahead, Box::pin(writer.identify(gateway))).await;
+    match identified.unwrap_or_else(|why| Err(Refusal::Unavailable(why))) {
+        Err(refusal) if refusal == Refusal::SUPERUSER => {
+            let text = "superusers are refused here: they could switch the fence off; log in \
+                        as an ordinary role, or connect to the server itself";
+            Err(("28000", text.to_owned()))
         }
+        Err(refusal) => Err((refusal.code(), refusal.with_code())),
+        Ok(()) => Ok(()),
     }
 }
 

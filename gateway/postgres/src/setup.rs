@@ -2,10 +2,10 @@
 
 mod backups;
 pub(super) mod bypasses;
-pub(crate) mod cells;
+pub mod cells;
 pub mod check;
-pub(crate) mod encryption;
+pub mod encryption;
 pub mod install;
 pub mod sql;
-pub(crate) mod survey;
+pub mod survey;
 pub mod uninstall;

@@ -1,9 +1,9 @@
 //! The PostgreSQL protocol: its messages, logins and connections.
 
 pub(super) mod authentication;
-pub(crate) mod binding;
-pub(crate) mod bounded_stream;
-pub(crate) mod messages;
-pub(crate) mod startup;
-pub(crate) mod statement;
-pub(crate) mod upstream;
+pub mod binding;
+pub mod bounded_stream;
+pub mod messages;
+pub mod startup;
+pub mod statement;
+pub mod upstream;

@@ -112,7 +112,7 @@ impl RedisConfig {
             .is_some_and(|it| !it.endpoints.is_empty())
     }
 
-    pub(crate) fn has_several_nodes(&self) -> bool {
+    pub fn has_several_nodes(&self) -> bool {
         self.uses_sentinel() || !self.other_hosts.is_empty()
     }
 
@@ -122,7 +122,7 @@ impl RedisConfig {
     }
 
     /// Returns this configuration with one node as its only server.
-    pub(crate) fn of_node(&self, node: &Endpoint) -> RedisConfig {
+    pub fn of_node(&self, node: &Endpoint) -> RedisConfig {
         let mut config = RedisConfig {
             host: node.host.clone(),
             port: node.port,

@@ -9,7 +9,7 @@ pub(super) mod hints;
 pub(super) mod history;
 pub(super) mod mark;
 pub(super) mod module_writes;
-pub(crate) mod primary;
+pub mod primary;
 pub(super) mod profile;
 mod reader;
 pub(super) mod registering;

@@ -46,14 +46,14 @@ use tokio::time::Instant;
 
 pub use self::fence::admin;
 use self::fence::admin::Admin;
-pub(crate) use self::fence::primary;
+pub use self::fence::primary;
 use self::fence::session::{Session, Writer};
 use self::fence::steps::{Admitting, Registering};
 use self::monitor::{Monitor, Unserved};
 use self::relay::Relay;
 use self::relay::intercept::Filter;
 pub use self::section::KIND;
-pub(crate) use self::setup::support;
+pub use self::setup::support;
 pub use self::setup::{check, install, uninstall};
 pub use self::wire::link;
 use self::wire::sentinel::emulation::Emulation;
@@ -162,8 +162,8 @@ impl Backend for Redis {
             Ok(newest) => (newest, None),
             Err(reason) => (gateway, Some(Unserved::NoPrimary(reason))),
         };
-        let sentinel = gateway.emulation(&stream);
-        let begun = tokio::time::timeout(gateway.handshake_timeout, gateway.open(stream)).await;
+        let sentinel = emulation(&gateway, &stream);
+        let begun = tokio::time::timeout(gateway.handshake_timeout, open(&gateway, stream)).await;
         let mut client = match begun {
             Ok(Ok(client)) => client,
             Ok(Err(error)) => {
@@ -181,7 +181,7 @@ impl Backend for Redis {
             }
         };
         let connected = match no_primary {
-            None => Box::pin(Arc::clone(&gateway).reach(&mut client)).await,
+            None => Box::pin(reach(Arc::clone(&gateway), &mut client)).await,
             Some(error) => Err(error),
         };
         let (gateway, server, run_id) = match connected {
@@ -221,53 +221,51 @@ impl Backend for Redis {
     }
 }
 
-impl Gateway {
-    /// Connects to the primary for a client. Returns the gateway instance that serves that server,
-    /// the connection, and the server's run ID.
-    async fn reach(
-        mut self: Arc<Gateway>,
-        client: &mut Stream,
-    ) -> Result<(Arc<Gateway>, Stream, String), Unserved> {
-        let begun = Instant::now();
-        loop {
-            let error = match self.server.monitor.connect(&self).await {
-                Ok((server, run_id)) => return Ok((self, server, run_id)),
-                Err(error) => error,
-            };
-            let is_unreachable = matches!(error, Unserved::Link(CallError::Dial(_)));
-            if !(is_unreachable && self.primary.is_worth_redial(begun).await) {
-                return Err(error);
-            }
-            let newest = self.at_primary(client.wire_mut()).await;
-            self = newest.map_err(Unserved::NoPrimary)?;
+/// Connects to the primary for a client. Returns the gateway instance that serves that server,
+/// the connection, and the server's run ID.
+async fn reach(
+    mut gateway: Arc<Gateway>,
+    client: &mut Stream,
+) -> Result<(Arc<Gateway>, Stream, String), Unserved> {
+    let begun = Instant::now();
+    loop {
+        let error = match gateway.server.monitor.connect(&gateway).await {
+            Ok((server, run_id)) => return Ok((gateway, server, run_id)),
+            Err(error) => error,
+        };
+        let is_unreachable = matches!(error, Unserved::Link(CallError::Dial(_)));
+        if !(is_unreachable && gateway.primary.is_worth_redial(begun).await) {
+            return Err(error);
         }
+        let newest = gateway.at_primary(client.wire_mut()).await;
+        gateway = newest.map_err(Unserved::NoPrimary)?;
     }
+}
 
-    /// Runs the periodic check of the fence now.
-    ///
-    /// # Errors
-    /// A message, if the server cannot be asked.
-    #[doc(hidden)]
-    pub async fn look_again(&self) -> Result<(), String> {
-        let checked = self.server.monitor.check_again(self).await;
-        checked.map_err(|error| error.to_string())
-    }
+/// Runs the periodic check of the fence now.
+///
+/// # Errors
+/// A message, if the server cannot be asked.
+#[doc(hidden)]
+pub async fn look_again(gateway: &Gateway) -> Result<(), String> {
+    let checked = gateway.server.monitor.check_again(gateway).await;
+    checked.map_err(|error| error.to_string())
+}
 
-    /// If Sentinel is configured, builds the emulation with which the gateway answers a client as
-    /// if it were a Redis Sentinel.
-    fn emulation(&self, client: &Wire) -> Option<Emulation> {
-        let sentinel = self.admin.config.sentinel.as_ref()?;
-        let local = client.tcp().and_then(|tcp| tcp.local_addr().ok());
-        let local = local.map(|it| Endpoint::new(it.ip().to_canonical().to_string(), it.port()));
-        let address = sentinel.announce.clone().or(local);
-        Some(Emulation::new(&sentinel.master, address))
-    }
+/// If Sentinel is configured, builds the emulation with which the gateway answers a client as
+/// if it were a Redis Sentinel.
+fn emulation(gateway: &Gateway, client: &Wire) -> Option<Emulation> {
+    let sentinel = gateway.admin.config.sentinel.as_ref()?;
+    let local = client.tcp().and_then(|tcp| tcp.local_addr().ok());
+    let local = local.map(|it| Endpoint::new(it.ip().to_canonical().to_string(), it.port()));
+    let address = sentinel.announce.clone().or(local);
+    Some(Emulation::new(&sentinel.master, address))
+}
 
-    async fn open(&self, stream: Wire) -> std::io::Result<Stream> {
-        match &self.tls {
-            None => Ok(Stream::Plain(stream)),
-            Some(acceptor) => Ok(Stream::Client(Box::new(acceptor.accept(stream).await?))),
-        }
+async fn open(gateway: &Gateway, stream: Wire) -> std::io::Result<Stream> {
+    match &gateway.tls {
+        None => Ok(Stream::Plain(stream)),
+        Some(acceptor) => Ok(Stream::Client(Box::new(acceptor.accept(stream).await?))),
     }
 }
 

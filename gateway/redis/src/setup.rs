@@ -11,5 +11,5 @@ mod preflight;
 mod replay;
 pub(super) mod report;
 mod saved_users;
-pub(crate) mod support;
+pub mod support;
 pub mod uninstall;

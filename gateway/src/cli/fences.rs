@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use gateway_core::admission::gateway::{self, Backend};
-use gateway_core::config::{Config, StoreConfig, Upstream};
+use gateway_core::config::{Config, StoreConfig};
 use gateway_core::limits::FENCES_LISTED_MAX;
 use gateway_core::net::topology;
 use gateway_core::net::upstream::CallError;
@@ -130,7 +130,8 @@ fn marks_of_store(config: &Config, store: &StoreConfig) -> Result<Marks, Failure
     if let Ok(marks) = asked {
         return Ok(marks);
     }
-    let (store, _writer) = Store::open(&store.data).map_err(ServeError::Store)?;
+    let (store, _writer) =
+        Store::open(&store.data).map_err(|error| ServeError::Backend(error.into()))?;
     let marks = store.marks().map_err(unreachable)?.into_iter();
     let mark = |(lock, token): (String, Token)| Carried {
         lock,

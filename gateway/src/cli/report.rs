@@ -61,7 +61,7 @@ pub(super) fn settle(file: &Path, lock: Option<String>) -> Result<(), Failure> {
             ),
         });
     };
-    match ask_http(file, &server, &Question::Settle(lock))? {
+    match ask_http(file, server, &Question::Settle(lock))? {
         Reply::Settled(ended) => {
             let writes = if ended == 1 { "write" } else { "writes" };
             output::say(format_args!(

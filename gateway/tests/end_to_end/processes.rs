@@ -5,7 +5,7 @@ use std::process::Command;
 use gateway_fixtures::raw::query;
 use gateway_fixtures::{
     Bed, Connection, Database, Fixture, GatewayConfig, Watched, connect, gateway, granted, refused,
-    run_gateway, start_server, ticket, try_connect, until,
+    start_server, ticket, try_connect, until,
 };
 use lockd_testbed::Server;
 use rustix::process::Signal;

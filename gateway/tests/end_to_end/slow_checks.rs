@@ -3,24 +3,15 @@
 
 use std::time::Duration;
 
-use gateway_core::limits::{CHECK_QUERY_TIMEOUT, RECHECK_TIMEOUT};
-use gateway_core::net::upstream::CallError;
-use gateway_core::telemetry::findings::Finding;
 use gateway_fixtures::scenarios::slow_checks::{
     Checker, OPEN_FENCE, QUERY, assert_times_out, forwarder_to, release, until_held,
     work_across_restart, work_beside_slow_checks,
 };
-use gateway_fixtures::{
-    Bed, Connection, Database, Fixture, GatewayConfig, LiveCell, SHORT_TIMEOUT, Watched, in_time,
-    run_gateway, until,
-};
+use gateway_fixtures::{Bed, Connection, Database, Fixture, SHORT_TIMEOUT, until};
 use gateway_postgres::check::check;
-use lockd_testbed::Server;
-use lockd_testbed::forwarder::Forwarder;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use tokio::task::spawn_blocking;
 
 #[tokio::test]
 async fn a_slow_check_finishes_and_delays_no_reload_drain_or_stop() {

@@ -20,7 +20,7 @@ use crate::telemetry::watched::Watched;
 /// Serves each connection in a task of its own. Returns when the entrance is closed and the last
 /// session has ended. Connections beyond `most` wait in the listener's queue. Sessions are counted
 /// as clients of the gateway `watched`, and ended when writes would pass without its fence.
-pub(crate) async fn serve<F, Served>(
+pub async fn serve<F, Served>(
     entrance: impl Into<Entrance>,
     most: usize,
     watched: &dyn Watched,

@@ -14,11 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
+use crate::admission::gateway::{Backend, Gateway};
 use crate::limits::{BATCH_QUEUE_MAX, BATCH_REQUESTS_MAX};
 use crate::net::tasks;
 
 /// A server that can handle several requests in one call.
-pub(crate) trait Batching: Sized + Send + Sync + 'static {
+pub trait Batching: Sized + Send + Sync + 'static {
     type Request: Send + Sync;
     type Reply: Send;
 
@@ -34,8 +35,28 @@ pub(crate) trait Batching: Sized + Send + Sync + 'static {
     fn call(&self, requests: &[Self::Request]) -> impl Future<Output = Vec<Self::Reply>> + Send;
 }
 
+/// A gateway batches through its own connections, and stays alive while their calls are in flight.
+impl<S: Backend<Admin: Batching>> Batching for Gateway<S> {
+    type Request = <S::Admin as Batching>::Request;
+    type Reply = <S::Admin as Batching>::Reply;
+
+    const CALLS_MAX: usize = S::Admin::CALLS_MAX;
+
+    fn queue(&self) -> &Queue<Self::Request, Self::Reply> {
+        self.admin.queue()
+    }
+
+    fn conflict(first: &Self::Request, second: &Self::Request) -> bool {
+        S::Admin::conflict(first, second)
+    }
+
+    fn call(&self, requests: &[Self::Request]) -> impl Future<Output = Vec<Self::Reply>> + Send {
+        self.admin.call(requests)
+    }
+}
+
 /// The queue of requests that wait for the next batched call to the server.
-pub(crate) struct Queue<Request, Reply> {
+pub struct Queue<Request, Reply> {
     state: Mutex<State<Request, Reply>>,
     /// A read lock is held from the choice of a batch until its call to the server has ended.
     in_flight: tokio::sync::RwLock<()>,
@@ -49,7 +70,7 @@ struct State<Request, Reply> {
 
 /// Sends a request in the next batched call to the server, and returns its reply. Returns `None` if
 /// the queue is full or the call had no reply for the request.
-pub(crate) async fn submit<B: Batching>(server: &Arc<B>, request: B::Request) -> Option<B::Reply> {
+pub async fn submit<B: Batching>(server: &Arc<B>, request: B::Request) -> Option<B::Reply> {
     let (sender, reply) = oneshot::channel();
     let needs_caller = {
         let mut state = server.queue().state();
@@ -81,7 +102,7 @@ impl<Request, Reply> Default for Queue<Request, Reply> {
 
 impl<Request, Reply> Queue<Request, Reply> {
     /// Waits for the end of the calls in flight.
-    pub(crate) async fn wait_for_calls(&self) {
+    pub async fn wait_for_calls(&self) {
         drop(self.in_flight.write().await);
     }
 

@@ -25,7 +25,7 @@ use crate::telemetry::watched::Watched;
 
 /// An upstream server in which older tokens can be shut out before the new holder presents its
 /// ticket.
-pub(crate) trait EagerFence: Watched + 'static {
+pub trait EagerFence: Watched + 'static {
     /// Returns the patterns of the locks that guard this upstream. They may match other locks too.
     fn locks(&self) -> Vec<LockPattern>;
 
@@ -50,7 +50,7 @@ enum Scope {
 
 /// Watches the grants of all locks that guard anything in this upstream, until the future is
 /// dropped.
-pub(crate) async fn follow<E: EagerFence>(upstream: Arc<E>, cell: Arc<LockdCell>) {
+pub async fn follow<E: EagerFence>(upstream: Arc<E>, cell: Arc<LockdCell>) {
     let places = Arc::new(Semaphore::new(EAGER_CLOSES_MAX));
     let locks = Arc::new(upstream.locks());
     let mut watches = JoinSet::new();

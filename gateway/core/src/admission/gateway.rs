@@ -129,23 +129,23 @@ pub trait Backend: Sized + Send + Sync + 'static {
 
 /// A gateway in front of one server.
 pub struct Gateway<S: Backend> {
-    pub(crate) server: S,
-    pub(crate) admin: S::Admin,
-    pub(crate) tickets: Tickets,
+    pub server: S,
+    pub admin: S::Admin,
+    pub tickets: Tickets,
     pub(super) cell: Arc<dyn Cell>,
     /// The lock patterns of all guard rules.
     locks: Vec<LockPattern>,
-    pub(crate) tls: Option<TlsAcceptor>,
+    pub tls: Option<TlsAcceptor>,
     pub(crate) requires_tls: bool,
     connections: usize,
-    pub(crate) handshake_timeout: Duration,
-    pub(crate) admission_timeout: Duration,
+    pub handshake_timeout: Duration,
+    pub admission_timeout: Duration,
     stall_timeout: Duration,
     sweep_interval: Option<Duration>,
     waiting: Waiting,
-    pub(crate) telemetry: Arc<Telemetry>,
-    pub(crate) health: Arc<FenceHealth>,
-    pub(crate) primary: Arc<Primary>,
+    pub telemetry: Arc<Telemetry>,
+    pub health: Arc<FenceHealth>,
+    pub primary: Arc<Primary>,
     /// The gateway's own horizon, and the term in which it applies.
     failback: Mutex<(Term, Arc<Failback>)>,
     newest: Arc<Mutex<Option<Newest<S>>>>,
@@ -159,7 +159,7 @@ struct Newest<S: Backend> {
 }
 
 /// Why a client got no session.
-pub(crate) enum NoSession {
+pub enum NoSession {
     /// The client gets no further message: it has been notified already, or cannot be. Contains the
     /// reason for the log.
     Quiet(String),
@@ -301,7 +301,7 @@ impl<S: Backend> Gateway<S> {
 
     /// Holds a new client until there is a primary server, and returns the gateway instance for
     /// that primary. Fails with the reason if no primary appears in time.
-    pub(crate) async fn at_primary(
+    pub async fn at_primary(
         self: &Arc<Gateway<S>>,
         client: &mut Wire,
     ) -> Result<Arc<Gateway<S>>, String> {
@@ -318,7 +318,7 @@ impl<S: Backend> Gateway<S> {
 
     /// Like [`Gateway::at_primary`], but first outwaits a stall. Appends the client's early input
     /// to `ahead`.
-    pub(crate) async fn after_stall(
+    pub async fn after_stall(
         self: &Arc<Gateway<S>>,
         client: &mut impl Attended,
         ahead: &mut Vec<u8>,
@@ -334,13 +334,13 @@ impl<S: Backend> Gateway<S> {
     }
 
     /// Returns whether a client must be refused because it came over TCP without TLS.
-    pub(crate) fn lacks_tls(&self, client: &Stream) -> bool {
+    pub fn lacks_tls(&self, client: &Stream) -> bool {
         self.requires_tls && matches!(client, Stream::Plain(wire) if wire.tcp().is_some())
     }
 
     /// Waits for a session to begin, up to the handshake timeout, which [`lingering`] can extend.
     /// Sends a refused client the reason.
-    pub(crate) async fn begun<T>(
+    pub async fn begun<T>(
         &self,
         peer: Peer,
         beginning: impl Future<Output = Result<T, NoSession>> + Unpin,
@@ -383,12 +383,12 @@ impl<S: Backend> Gateway<S> {
     }
 
     /// Returns how long a client's request may wait for a stalled server.
-    pub(crate) fn longest_wait(&self) -> Duration {
+    pub fn longest_wait(&self) -> Duration {
         self.stall_timeout.max(self.handshake_timeout)
     }
 
     /// Returns a new session's share of the memory for large messages.
-    pub(crate) fn share(&self) -> Share {
+    pub fn share(&self) -> Share {
         Share::new(self.admission_timeout).outwaiting(&self.primary, self.stall_timeout)
     }
 
@@ -401,7 +401,7 @@ impl<S: Backend> Gateway<S> {
     }
 
     /// Ends a client's connection with this message.
-    pub(crate) async fn dismiss(&self, mut client: Stream, message: &[u8]) {
+    pub async fn dismiss(&self, mut client: Stream, message: &[u8]) {
         let writing = async {
             client.write_all(message).await?;
             client.shutdown().await
@@ -411,14 +411,14 @@ impl<S: Backend> Gateway<S> {
     }
 
     /// Fails while there is no primary, or its fence cannot take tickets.
-    pub(crate) fn require_fence(&self) -> Result<(), Refusal> {
+    pub fn require_fence(&self) -> Result<(), Refusal> {
         let reason = self.primary.absence();
         let reason = reason.or_else(|| self.health.ticket_objection());
         reason.map_or(Ok(()), |reason| Err(Refusal::Unavailable(reason)))
     }
 
     /// Like [`Gateway::require_fence`], but first outwaits a stall.
-    pub(crate) async fn await_fence(&self) -> Result<(), Refusal> {
+    pub async fn await_fence(&self) -> Result<(), Refusal> {
         if self.primary.absence().is_some() {
             if lingering::is_login() {
                 Box::pin(lingering::outwait(&self.primary)).await;
@@ -430,7 +430,7 @@ impl<S: Backend> Gateway<S> {
     }
 
     /// Checks the tickets against a failback, and then admits them with [`steps::run`].
-    pub(crate) async fn admit<A: Answer, F: Fence<A> + Sync>(
+    pub async fn admit<A: Answer, F: Fence<A> + Sync>(
         &self,
         fence: &F,
         session: F::Session,
@@ -505,18 +505,18 @@ impl<S: Backend> Gateway<S> {
     }
 
     /// Removes old marks periodically, until the future is dropped.
-    pub(crate) async fn sweep(&self, marks: &impl Marks) {
+    pub async fn sweep(&self, marks: &impl Marks) {
         sweep::run(marks, &self.cell, &self.telemetry, self.sweep_interval).await;
     }
 }
 
 /// Builds the telemetry of a gateway in front of this server.
-pub(crate) fn telemetry<S: Backend>(policy: Policy, section: &S::Section) -> Arc<Telemetry> {
+pub fn telemetry<S: Backend>(policy: Policy, section: &S::Section) -> Arc<Telemetry> {
     Telemetry::new(S::KIND, policy, in_words::<S>(section))
 }
 
 /// Returns the selected marks, newest first.
-pub(crate) async fn select<S: Backend>(
+pub async fn select<S: Backend>(
     admin: &S::Admin,
     selection: &Selection,
 ) -> Result<Vec<LockFence>, CallError> {

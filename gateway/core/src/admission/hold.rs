@@ -1,7 +1,7 @@
 //! Holds an admitted session's input while its tickets cannot be checked against a failback,
 //! because the server or the lock service is silent. Moves no bytes.
 //!
-//! Waiting is safe: input passes only while [`Session::needs_recheck`] is false. But a held
+//! Waiting is safe: input passes only while `Session::needs_recheck` is false. But a held
 //! transaction keeps its row locks, so `patience` limits the wait. Only silence is retried.
 
 use std::pin::Pin;
@@ -23,13 +23,13 @@ use crate::net::tasks::Boxed;
 
 /// Decides whether a session's input may reach the server.
 #[derive(Default)]
-pub(crate) struct InputHold(Option<Box<Wait>>);
+pub struct InputHold(Option<Box<Wait>>);
 
 impl InputHold {
     /// Returns whether the session's input must wait, and keeps `legs` from writing it if so. Call
     /// this before each write, with whether the legs have input that needs a check. After a refusal
     /// the session must end and discard its input, which the server would still accept.
-    pub(crate) fn holds_input<W: Writer>(
+    pub fn holds_input<W: Writer>(
         &mut self,
         cx: &mut Context<'_>,
         session: &mut Session<W>,
@@ -171,13 +171,13 @@ impl Question {
 }
 
 /// Measures one wait of an open session.
-pub(crate) struct Budget {
+pub struct Budget {
     begun: Instant,
     session: HeldSession,
 }
 
 impl Budget {
-    pub(crate) fn start() -> Budget {
+    pub fn start() -> Budget {
         Budget {
             begun: Instant::now(),
             session: HeldSession::default(),
@@ -185,7 +185,7 @@ impl Budget {
     }
 
     /// Fails once the wait must end. Call this after each [`HOLD_PAUSE`].
-    pub(crate) fn check<S: Backend>(
+    pub fn check<S: Backend>(
         &mut self,
         gateway: &Gateway<S>,
         has_client_left: bool,

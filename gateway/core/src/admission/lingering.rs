@@ -1,7 +1,7 @@
 //! Lets a login wait beyond its timeouts: for killed connections that linger, as during a long
 //! rollback, and for a stalled server (`stall`). Only extends a wait, and admits nobody.
 //!
-//! A login runs in a [`scope`]. Each [`pause`] for lingering connections restarts every [`timeout`]
+//! A login runs in a `scope`. Each [`pause`] for lingering connections restarts every [`timeout`]
 //! of that login, and so does a long [`ServerTurn`]. A silent client or cell, an unreachable server
 //! and a stuck writer restart nothing. The state belongs to the login's task, because its timeouts
 //! are nested across all layers. Outside a scope, as on an open connection, nothing is extended.
@@ -23,8 +23,9 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep};
 
 use self::stall::Place;
-pub(crate) use self::stall::{
-    STALL_REASON, ServerTurn, Waiting, call_timeout, extend, give_up, note_writer, outwait, repeat,
+pub(crate) use self::stall::outwait;
+pub use self::stall::{
+    STALL_REASON, ServerTurn, Waiting, call_timeout, extend, give_up, note_writer, repeat,
 };
 use super::patience::{GiveUp, Patience};
 use crate::limits::{LINGERING_PAUSE, RELAY_BUFFER_BYTES};
@@ -77,7 +78,7 @@ struct State {
 }
 
 /// A client's connection, before or after the negotiation of TLS.
-pub(crate) trait Attended: AsyncRead + Unpin {
+pub trait Attended: AsyncRead + Unpin {
     fn wire(&mut self) -> &mut Wire;
 }
 
@@ -114,7 +115,7 @@ pub(crate) fn scope<F: Future>(bounds: Bounds, login: F) -> impl Future<Output =
 }
 
 /// Like [`tokio::time::timeout`], but each [`pause`] and each [`extend`] restarts the time.
-pub(crate) async fn timeout<F: Future + Unpin>(
+pub async fn timeout<F: Future + Unpin>(
     duration: Duration,
     mut work: F,
 ) -> Result<F::Output, Elapsed> {
@@ -132,7 +133,7 @@ pub(crate) async fn timeout<F: Future + Unpin>(
 
 /// Records that killed connections keep these tickets from being admitted. A login then pauses, to
 /// leave the gateway's own connections to other locks.
-pub(crate) async fn pause(set: &TicketSet) {
+pub async fn pause(set: &TicketSet) {
     let Ok(has_lingered) = LOGIN.try_with(|login| {
         login.seen.send_replace(Some(Instant::now()));
         std::mem::replace(&mut login.state.borrow_mut().has_lingered, true)
@@ -151,7 +152,7 @@ pub(crate) fn is_login() -> bool {
 }
 
 /// Whether the current login has found lingering connections.
-pub(crate) fn is_waiting() -> bool {
+pub fn is_waiting() -> bool {
     LOGIN
         .try_with(|login| login.state.borrow().has_lingered)
         .unwrap_or(false)
@@ -175,7 +176,7 @@ pub(crate) fn why_not_extended() -> Option<GiveUp> {
 
 /// Runs a part of a login. Once the login has had to wait, cancels it with the reason if the client
 /// leaves or at an [`interruption`]. Appends the client's early input to `ahead`.
-pub(crate) async fn attend<T>(
+pub async fn attend<T>(
     client: &mut impl Attended,
     ahead: &mut Vec<u8>,
     work: impl Future<Output = T>,
@@ -191,7 +192,7 @@ pub(crate) async fn attend<T>(
 
 /// Returns the reason once a login that has had to wait must end, because its gateway stops or its
 /// stalled server is gone.
-pub(crate) async fn interruption(phases: Option<Phases>) -> String {
+pub async fn interruption(phases: Option<Phases>) -> String {
     let (primary, Some(phases)) = (first_wait().await, phases) else {
         return pending().await;
     };

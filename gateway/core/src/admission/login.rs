@@ -29,28 +29,28 @@ use crate::telemetry::Refused;
 
 /// The user name that a client has sent, split into its parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct UserName {
+pub struct UserName {
     /// The user name without the locks, as the database knows it.
-    pub(crate) user: Vec<u8>,
+    pub user: Vec<u8>,
     /// The locks and tokens in the user name, which the cell has not confirmed yet.
-    pub(crate) claims: Vec<login::Claim>,
+    pub claims: Vec<login::Claim>,
 }
 
 impl UserName {
-    pub(crate) fn parse(name: &[u8]) -> Result<UserName, Refusal> {
+    pub fn parse(name: &[u8]) -> Result<UserName, Refusal> {
         let split = login::split(name).map_err(|error| Refusal::BadTicket(error.into()));
         let (claims, user) = split?;
         let user = user.to_vec();
         Ok(UserName { user, claims })
     }
 
-    pub(crate) fn claims_locks(&self) -> bool {
+    pub fn claims_locks(&self) -> bool {
         !self.claims.is_empty()
     }
 }
 
 /// A session's connection to a database whose logins can be fenced.
-pub(crate) trait FencedLogin: Writer {
+pub trait FencedLogin: Writer {
     /// Whether `fenced_users` lists this user.
     fn is_fenced_user(gateway: &Gateway<Self::Server>, user: &[u8]) -> bool;
 
@@ -79,11 +79,7 @@ impl<W: FencedLogin> Session<W> {
     ///
     /// The database must already have accepted the password. The caller must call
     /// [`Session::admit_connection`] before it forwards any input.
-    pub(crate) async fn log_in(
-        &mut self,
-        name: &UserName,
-        tickets: Option<&str>,
-    ) -> Result<(), Refusal> {
+    pub async fn log_in(&mut self, name: &UserName, tickets: Option<&str>) -> Result<(), Refusal> {
         let is_listed = W::is_fenced_user(&self.gateway, &name.user);
         let user = || String::from_utf8_lossy(&name.user).into_owned();
         let claimed = name.claims.iter().map(|claim| VerifiedTicket {
@@ -128,13 +124,13 @@ impl<W: FencedLogin> Session<W> {
     }
 
     /// Admits the locks of the login, if it has any, in place of all other tickets of the session.
-    pub(crate) async fn admit_connection(&mut self) -> Result<(), Refusal> {
+    pub async fn admit_connection(&mut self) -> Result<(), Refusal> {
         self.show("").await
     }
 
     /// Repeats the checks of an admitted login if it has had to wait, because its grant may have
     /// ended meanwhile. After a refusal the session must end.
-    pub(crate) async fn confirm_after_wait(&mut self) -> Result<(), Refusal> {
+    pub async fn confirm_after_wait(&mut self) -> Result<(), Refusal> {
         let Some(waited) = lingering::waited().filter(|_| !self.set.is_empty()) else {
             return Ok(());
         };
@@ -182,7 +178,7 @@ impl<S: Backend> Gateway<S> {
 
 /// Returns the message and the hint for a refused fenced login. The usual hints advise presenting a
 /// ticket in SQL, which an unchanged program cannot do.
-pub(crate) fn explain(refusal: &Refusal) -> (String, &'static str) {
+pub fn explain(refusal: &Refusal) -> (String, &'static str) {
     let hint = match refusal {
         // Another cell's token can also be below this cell's latest.
         Refusal::Stale { needed: None, .. } => {

@@ -20,7 +20,7 @@ pub(crate) struct Patience {
 
 /// The reason why a wait ends. Its text follows "because" in the log and in refusals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub(crate) enum GiveUp {
+pub enum GiveUp {
     #[error("`stall_timeout` is off")]
     TurnedOff,
     #[error("`stall_timeout` has passed")]

@@ -16,7 +16,7 @@ impl<W: FencedLogin> Session<W> {
     ///
     /// The server must have verified the password, because anybody can guess a claim. This session
     /// has no connection to the server, so its writer's [`FencedLogin`] methods must need none.
-    pub(crate) async fn make_room(mut self, name: &UserName, tickets: Option<&str>) -> bool {
+    pub async fn make_room(mut self, name: &UserName, tickets: Option<&str>) -> bool {
         if !name.claims_locks() && tickets.is_none() {
             return false;
         }

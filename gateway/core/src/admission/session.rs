@@ -16,7 +16,7 @@ use crate::telemetry::{Client, Consequence, Overtaken, Selection};
 
 /// A session's connection to the database, as the fence of one kind of server identifies and admits
 /// it.
-pub(crate) trait Writer: Sized + Send + 'static {
+pub trait Writer: Sized + Send + 'static {
     type Server: Backend;
 
     /// Admits this connection to the fence under a non-empty set of tickets.
@@ -40,20 +40,20 @@ pub(crate) trait Writer: Sized + Send + 'static {
 }
 
 /// The fencing state of a client's session: its tickets and its connection to the database.
-pub(crate) struct Session<W: Writer> {
-    pub(crate) gateway: Arc<Gateway<W::Server>>,
-    pub(crate) writer: W,
+pub struct Session<W: Writer> {
+    pub gateway: Arc<Gateway<W::Server>>,
+    pub writer: W,
     /// The client, as the log and the metrics identify it.
-    pub(crate) client: Client,
+    pub client: Client,
     /// The session's current tickets as the client presented them, or an empty string.
-    pub(crate) carried: String,
+    pub carried: String,
     /// The locks of [`Session::carried`].
-    pub(crate) carried_locks: Vec<LockName>,
+    pub carried_locks: Vec<LockName>,
     /// The session's current tickets, parsed and verified, together with its login's.
-    pub(crate) set: TicketSet,
+    pub set: TicketSet,
     /// The locks of the session's user name and initial tickets. Every admission of the session has
     /// them.
-    pub(crate) login: TicketSet,
+    pub login: TicketSet,
     /// The locks of [`Session::login`] that are in the user name.
     pub(super) claims: TicketSet,
     /// The tickets of the start-up packet, as the client presented them.
@@ -67,7 +67,7 @@ pub(crate) struct Session<W: Writer> {
 }
 
 impl<W: Writer> Session<W> {
-    pub(crate) fn new(gateway: Arc<Gateway<W::Server>>, writer: W, client: Client) -> Session<W> {
+    pub fn new(gateway: Arc<Gateway<W::Server>>, writer: W, client: Client) -> Session<W> {
         Session {
             gateway,
             writer,
@@ -85,12 +85,12 @@ impl<W: Writer> Session<W> {
     }
 
     /// Whether the session has to end, because its tickets could not be released.
-    pub(crate) fn is_unsettled(&self) -> bool {
+    pub fn is_unsettled(&self) -> bool {
         self.unsettled
     }
 
     /// Whether the session has logged in under a lock.
-    pub(crate) fn has_login(&self) -> bool {
+    pub fn has_login(&self) -> bool {
         !self.login.is_empty()
     }
 
@@ -98,7 +98,7 @@ impl<W: Writer> Session<W> {
     /// forwarded until this returns. After a refusal the session carries no tickets, because its
     /// next writes are not meant for the previous ones. The locks of its login stay, unless their
     /// own admission fails: [`Session::set`] is then empty, and no work may be forwarded.
-    pub(crate) async fn show(&mut self, text: &str) -> Result<(), Refusal> {
+    pub async fn show(&mut self, text: &str) -> Result<(), Refusal> {
         let shown = self.replace(text).await;
         if shown.is_err() && self.has_login() && !text.is_empty() {
             self.replace("").await?;
@@ -125,7 +125,7 @@ impl<W: Writer> Session<W> {
 
     /// Verifies the tickets in `text`. Returns the names of their locks, and the set to admit,
     /// which also contains the locks of a fenced login.
-    pub(crate) async fn read(&mut self, text: &str) -> Result<(Vec<LockName>, TicketSet), Refusal> {
+    pub async fn read(&mut self, text: &str) -> Result<(Vec<LockName>, TicketSet), Refusal> {
         let most = W::Server::TICKETS_MAX;
         let set = self.gateway.tickets.read_at_most(text, most).await?;
         let locks = set.tickets().iter().map(|it| it.lock.clone()).collect();
@@ -134,12 +134,7 @@ impl<W: Writer> Session<W> {
 
     /// Records the result of [`Session::read`] as the session's tickets, after their admission.
     /// Returns the session's previous set of tickets.
-    pub(crate) fn now_carries(
-        &mut self,
-        text: &str,
-        locks: Vec<LockName>,
-        set: TicketSet,
-    ) -> TicketSet {
+    pub fn now_carries(&mut self, text: &str, locks: Vec<LockName>, set: TicketSet) -> TicketSet {
         self.client.carries(&set);
         text.clone_into(&mut self.carried);
         self.carried_locks = locks;
@@ -147,7 +142,7 @@ impl<W: Writer> Session<W> {
     }
 
     /// Releases the session's tickets. The session must be idle.
-    pub(crate) async fn unregister(&mut self) -> Result<(), Refusal> {
+    pub async fn unregister(&mut self) -> Result<(), Refusal> {
         self.carries_nothing();
         let released = self.writer.release(&self.gateway).await;
         self.unsettled = released.is_err();
@@ -156,7 +151,7 @@ impl<W: Writer> Session<W> {
 
     /// Records tickets under which the session may write until it is next idle outside a
     /// transaction. The list stops growing just above its limit.
-    pub(crate) fn note_local(&mut self, set: &TicketSet) {
+    pub fn note_local(&mut self, set: &TicketSet) {
         self.gateway.telemetry.presented.note(set);
         for presented in set.tickets() {
             if self.local.len() <= TRANSACTION_TICKETS_MAX && !self.local.contains(presented) {
@@ -166,7 +161,7 @@ impl<W: Writer> Session<W> {
     }
 
     /// Records whether the session is idle outside a transaction.
-    pub(crate) fn note_rest(&mut self, is_at_rest: bool) {
+    pub fn note_rest(&mut self, is_at_rest: bool) {
         self.client.note_rest(is_at_rest);
         if is_at_rest {
             self.local.clear();
@@ -206,7 +201,7 @@ impl<W: Writer> Session<W> {
 
     /// Records the client as fenced out if one of its locks has a higher mark. The server does not
     /// say why it has ended a session, and a successor raises the mark before it does so.
-    pub(crate) fn report_if_overtaken(&self, outcome: Consequence) {
+    pub fn report_if_overtaken(&self, outcome: Consequence) {
         let mut tickets = self.tickets();
         if tickets.is_empty() {
             return;
@@ -239,7 +234,7 @@ impl<W: Writer> Session<W> {
     }
 
     /// Forgets the session's tickets in the gateway, without removing them from the fence.
-    pub(crate) fn carries_nothing(&mut self) {
+    pub fn carries_nothing(&mut self) {
         self.client.carries_nothing();
         self.carried.clear();
         self.carried_locks.clear();
@@ -248,7 +243,7 @@ impl<W: Writer> Session<W> {
 
     /// Removes the session's tickets from the fence in the background, after the client's
     /// connection has ended.
-    pub(crate) fn end(self) {
+    pub fn end(self) {
         tasks::spawn(async move {
             if let Err(error) = self.writer.forget(&self.gateway).await {
                 // This failure is harmless: the admission of the lock's next token also removes the

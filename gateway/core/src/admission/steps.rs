@@ -17,7 +17,7 @@ use crate::telemetry::{Outcome, Telemetry, Work};
 /// The fence of one kind of database, as the gateway reaches it over connections of its own.
 /// Each call is one transaction there and may be repeated; all calls for one session are done in
 /// order. `A` is the answer to an attempt, if that is more than [`Admitted`].
-pub(crate) trait Fence<A: Answer = Admitted> {
+pub trait Fence<A: Answer = Admitted> {
     /// The client connection to admit, as the database knows it.
     type Session: Copy + Send;
     /// The error of a call to the database that failed, or whose outcome is unknown.
@@ -80,7 +80,7 @@ pub(crate) trait Fence<A: Answer = Admitted> {
 }
 
 /// A fence's answer to [`Fence::attempt`].
-pub(crate) trait Answer: Send {
+pub trait Answer: Send {
     /// The values that stand for the admitted tickets, if the fence issues any.
     type Passes: Default + Send;
 
@@ -107,7 +107,7 @@ struct Delay {
 
 /// Admits a session under a set of tickets, and returns their passes or the refusal. The session
 /// must be idle, and none of its input may be forwarded until this returns.
-pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
+pub async fn run<A: Answer, F: Fence<A> + Sync>(
     fence: &F,
     cell: &dyn Cell,
     session: F::Session,

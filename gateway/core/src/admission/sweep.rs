@@ -36,7 +36,7 @@ type Page<Cursor> = (Vec<VerifiedTicket>, Option<Cursor>);
 
 /// The operations with which old marks are removed from one fence. Each call is short, and must not
 /// delay admissions.
-pub(crate) trait Marks: Sync {
+pub trait Marks: Sync {
     /// A cursor for paging through the marks. The default value is the start.
     type Cursor: Default + Send;
 

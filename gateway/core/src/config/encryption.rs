@@ -41,7 +41,7 @@ impl RawTls {
 
 impl SectionName {
     /// Returns the TLS mode and the authorities for these servers. `stated` is the file's mode.
-    pub(super) fn encryption(
+    pub fn encryption(
         self,
         dir: &Path,
         servers: &[Endpoint],
@@ -61,10 +61,7 @@ impl SectionName {
 }
 
 /// Returns the TLS mode and the authorities for servers whose file names no mode.
-pub(super) fn by_default(
-    servers: &[Endpoint],
-    ca: Option<PathBuf>,
-) -> (UpstreamTls, Option<PathBuf>) {
+pub fn by_default(servers: &[Endpoint], ca: Option<PathBuf>) -> (UpstreamTls, Option<PathBuf>) {
     if servers.iter().all(Endpoint::is_local) {
         return (UpstreamTls::Disable, ca);
     }

@@ -26,7 +26,7 @@ impl Endpoint {
 
     /// Whether a connection to this server stays on this machine. Resolves no name, because the
     /// answer could change or be forged.
-    pub(crate) fn is_local(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         match self.address.or_else(|| self.host.parse().ok()) {
             Some(address) => address.to_canonical().is_loopback(),
             None => self.host == "localhost" || self.host.starts_with('/'),
@@ -34,7 +34,7 @@ impl Endpoint {
     }
 
     /// Parses `host`, `host:port`, `[v6]:port`, a bare IPv6 address or a path.
-    pub(super) fn parse(text: &str, default_port: u16) -> Option<Endpoint> {
+    pub fn parse(text: &str, default_port: u16) -> Option<Endpoint> {
         let is_bare_v6 = text.split('%').next()?.parse::<Ipv6Addr>().is_ok();
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) if !is_bare_v6 && !text.starts_with('/') && !text.ends_with(']') => {

@@ -17,7 +17,7 @@ pub struct HttpUrl {
 
 impl HttpUrl {
     /// Reads `http://host:port` or `https://host:port`.
-    pub(super) fn parse(url: &str) -> Result<HttpUrl, &'static str> {
+    pub fn parse(url: &str) -> Result<HttpUrl, &'static str> {
         const REASON: &str = "write http://host:port or https://host, without user, path or query";
         let uri: Uri = url.parse().map_err(|_| REASON)?;
         let encrypted = match uri.scheme_str() {

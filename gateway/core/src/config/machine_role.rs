@@ -2,7 +2,7 @@
 //! and `uninstall` recognise these roles by name, because MariaDB cannot label an account.
 
 /// Matches the names, as a regular expression for the servers.
-pub(crate) const PATTERN: &str = "^fence_gateway_[0-9]+_[0-9a-f]{8}$";
+pub const PATTERN: &str = "^fence_gateway_[0-9]+_[0-9a-f]{8}$";
 
 const PREFIX: &str = "fence_gateway_";
 
@@ -11,12 +11,12 @@ const NAME_BYTES_MAX: usize = 63;
 
 /// Returns a new name for the machine of this node. The random part keeps a rebuilt machine, or
 /// one of another cell, from changing the password of a role that is in use.
-pub(crate) fn generate(node: u16) -> String {
+pub fn generate(node: u16) -> String {
     format!("{PREFIX}{node}_{:08x}", rand::random::<u32>())
 }
 
 /// Returns whether a name matches [`PATTERN`].
-pub(crate) fn matches(name: &str) -> bool {
+pub fn matches(name: &str) -> bool {
     let parts = name.strip_prefix(PREFIX).and_then(|it| it.split_once('_'));
     parts.is_some_and(|(node, random)| {
         let is_hex = random.chars().all(|c| matches!(c, '0'..='9' | 'a'..='f'));
@@ -27,7 +27,7 @@ pub(crate) fn matches(name: &str) -> bool {
 
 /// Returns the hint for a refused login, if the user is a machine's role. Servers hide that a role
 /// is missing, and blame the password or `pg_hba.conf`.
-pub(crate) fn refusal_hint(user: &str) -> Option<&'static str> {
+pub fn refusal_hint(user: &str) -> Option<&'static str> {
     matches(user).then_some(
         "if the role is gone, as after `gateway uninstall`, or has another password, repeat \
          `gateway setup` on the gateway's machine",
@@ -35,7 +35,7 @@ pub(crate) fn refusal_hint(user: &str) -> Option<&'static str> {
 }
 
 /// Returns the PostgreSQL group of one database's roles, as `machine_roles.sql` names it.
-pub(crate) fn group(database: &str) -> String {
+pub fn group(database: &str) -> String {
     let mut name = format!("fence_gateways_{database}");
     while name.len() > NAME_BYTES_MAX {
         name.pop();

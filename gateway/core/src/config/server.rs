@@ -37,20 +37,20 @@ pub enum UpstreamTls {
 }
 
 /// The paths at which Linux distributions keep the system's trusted certificate authorities.
-pub(super) const SYSTEM_AUTHORITIES: [&str; 3] = [
+pub const SYSTEM_AUTHORITIES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/cert.pem",
 ];
 
 /// Returns an environment variable, unless it is empty.
-pub(crate) fn variable(name: &str) -> Option<String> {
+pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Returns the path of the system's trusted certificate authorities. As in OpenSSL, `SSL_CERT_FILE`
 /// overrides it.
-pub(crate) fn system_authorities() -> Result<PathBuf, String> {
+pub fn system_authorities() -> Result<PathBuf, String> {
     if let Some(file) = variable("SSL_CERT_FILE") {
         return std::path::absolute(file).map_err(|error| format!("SSL_CERT_FILE: {error}"));
     }
@@ -61,18 +61,18 @@ pub(crate) fn system_authorities() -> Result<PathBuf, String> {
 
 /// Returns the password of the gateway's own login. Reads the file each time, so that a running
 /// gateway survives a password change.
-pub(crate) fn current_password(file: Option<&Path>, at_start: Option<&str>) -> Option<String> {
+pub fn current_password(file: Option<&Path>, at_start: Option<&str>) -> Option<String> {
     let from_file = file.and_then(|file| password_file::read(file).ok());
     from_file.or(at_start.map(str::to_owned))
 }
 
 /// The name of a section of the configuration file, for errors about its fields.
 #[derive(Clone, Copy)]
-pub(super) struct SectionName(pub(super) &'static str);
+pub struct SectionName(pub &'static str);
 
 impl SectionName {
     /// Checks the names in `fenced_users`.
-    pub(super) fn fenced_users(self, users: Vec<String>) -> Result<Vec<String>, Wrong> {
+    pub fn fenced_users(self, users: Vec<String>) -> Result<Vec<String>, Wrong> {
         let is_plain = |user: &String| {
             let split = lockd_protocol::login::split(user.as_bytes());
             !user.is_empty() && split.is_ok_and(|(claims, _)| claims.is_empty())
@@ -85,13 +85,13 @@ impl SectionName {
     }
 
     /// Returns an error about a field of this section.
-    pub(super) fn wrong<T>(self, field: &str, reason: impl Into<String>) -> Result<T, Wrong> {
+    pub fn wrong<T>(self, field: &str, reason: impl Into<String>) -> Result<T, Wrong> {
         wrong(format!("{}.{field}", self.0), reason)
     }
 
     /// Parses hosts with commas between them, and returns the first and the others. A host without
     /// a port of its own gets `port`.
-    pub(super) fn hosts(self, text: &str, port: u16) -> Result<(Endpoint, Vec<Endpoint>), Wrong> {
+    pub fn hosts(self, text: &str, port: u16) -> Result<(Endpoint, Vec<Endpoint>), Wrong> {
         let hosts = text.split(',').map(|it| Endpoint::parse(it.trim(), port));
         match hosts.collect::<Option<Vec<_>>>() {
             Some(hosts) => self.first_and_others(hosts),
@@ -100,7 +100,7 @@ impl SectionName {
     }
 
     /// Splits a list of hosts, which must have between 1 and [`HOSTS_MAX`] entries.
-    pub(super) fn first_and_others(
+    pub fn first_and_others(
         self,
         mut hosts: Vec<Endpoint>,
     ) -> Result<(Endpoint, Vec<Endpoint>), Wrong> {
@@ -115,7 +115,7 @@ impl SectionName {
     }
 
     /// Returns the password, given inline or in a file.
-    pub(super) fn password(
+    pub fn password(
         self,
         dir: &Path,
         here: Option<String>,
@@ -134,7 +134,7 @@ impl SectionName {
     }
 
     /// Returns the client certificate of the gateway's own logins, if one is configured.
-    pub(super) fn identity(
+    pub fn identity(
         self,
         dir: &Path,
         tls: UpstreamTls,
@@ -155,7 +155,7 @@ impl SectionName {
     }
 
     /// Returns the validated number of admin connections.
-    pub(super) fn admin_connections(self, wanted: Option<usize>) -> Result<usize, Wrong> {
+    pub fn admin_connections(self, wanted: Option<usize>) -> Result<usize, Wrong> {
         match wanted.unwrap_or(ADMIN_CONNECTIONS_DEFAULT) {
             count if (1..=ADMIN_CONNECTIONS_MAX).contains(&count) => Ok(count),
             _ => self.wrong("admin_connections", "is not between 1 and 64"),
@@ -163,7 +163,7 @@ impl SectionName {
     }
 
     /// Parses each guard rule with `read`. Allows at most one rule per table.
-    pub(super) fn table_rules(
+    pub fn table_rules(
         self,
         guards: &[RawGuard],
         read: impl Fn(&str, &RawGuard) -> Result<TableRule, Wrong>,

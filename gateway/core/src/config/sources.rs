@@ -5,14 +5,14 @@ use std::fmt;
 
 /// Names of variables and files, never their values. Displays as the end of an error message.
 #[derive(Debug, Default)]
-pub(crate) struct Sources(Vec<String>);
+pub struct Sources(Vec<String>);
 
 impl Sources {
-    pub(crate) fn of(source: &str) -> Sources {
+    pub fn of(source: &str) -> Sources {
         Sources(vec![source.to_owned()])
     }
 
-    pub(super) fn add(&mut self, source: impl Into<String>) {
+    pub fn add(&mut self, source: impl Into<String>) {
         self.0.push(source.into());
     }
 }

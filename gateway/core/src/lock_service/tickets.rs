@@ -70,7 +70,7 @@ impl Tickets {
 
     /// Whether the current keys have verified this text before. Tickets of etcd and ZooKeeper are
     /// confirmed each time.
-    pub(crate) fn is_verified(&self, text: &str) -> bool {
+    pub fn is_verified(&self, text: &str) -> bool {
         matches!(self, Tickets::Signed(keys) if keys.borrow().verified.contains_key(text))
     }
 
@@ -83,7 +83,7 @@ impl Tickets {
     }
 
     /// Like [`Tickets::read`], but refuses more than `most` tickets.
-    pub(crate) async fn read_at_most(&self, text: &str, most: usize) -> Result<TicketSet, Refusal> {
+    pub async fn read_at_most(&self, text: &str, most: usize) -> Result<TicketSet, Refusal> {
         tickets::words(text, most)?;
         self.read(text).await
     }

@@ -9,19 +9,19 @@ static IN_OTHER_DATABASES: AtomicU64 = AtomicU64::new(0);
 
 /// Records a login as the server counts it: in PostgreSQL a session in the fenced database, and in
 /// MariaDB any connection.
-pub(crate) fn record() {
+pub fn record() {
     COUNT.fetch_add(1, Ordering::Relaxed);
 }
 
 /// Records a PostgreSQL session in another database than the fenced one.
-pub(crate) fn record_in_other_database() {
+pub fn record_in_other_database() {
     IN_OTHER_DATABASES.fetch_add(1, Ordering::Relaxed);
 }
 
-pub(crate) fn count() -> u64 {
+pub fn count() -> u64 {
     COUNT.load(Ordering::Relaxed)
 }
 
-pub(crate) fn count_in_other_databases() -> u64 {
+pub fn count_in_other_databases() -> u64 {
     IN_OTHER_DATABASES.load(Ordering::Relaxed)
 }

@@ -2,7 +2,7 @@
 //! decides which bytes may be written, and when. Memory beyond that capacity needs a share of the
 //! process's [`budget`].
 
-pub(crate) mod budget;
+pub mod budget;
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use crate::limits::FIRST_BUFFER_BYTES;
 
 /// Bytes that have been read and not yet written.
 #[derive(Clone, Debug)]
-pub(crate) struct Buffer {
+pub struct Buffer {
     /// Shorter than `capacity` only as long as the buffered bytes have never reached its end.
     /// Longer only for one large message, which then ends exactly at its end.
     bytes: Box<[u8]>,
@@ -40,7 +40,7 @@ pub(crate) struct Buffer {
 
 impl Buffer {
     /// Builds an empty buffer.
-    pub(crate) fn new(capacity: usize) -> Buffer {
+    pub fn new(capacity: usize) -> Buffer {
         Buffer {
             bytes: vec![0; capacity].into_boxed_slice(),
             capacity,
@@ -59,7 +59,7 @@ impl Buffer {
 
     /// Builds an empty buffer that allocates its capacity only when [`FIRST_BUFFER_BYTES`] do not
     /// suffice. This keeps connections cheap whose clients have not logged in.
-    pub(crate) fn lazy(capacity: usize) -> Buffer {
+    pub fn lazy(capacity: usize) -> Buffer {
         Buffer {
             capacity,
             ..Buffer::new(capacity.min(FIRST_BUFFER_BYTES))
@@ -67,19 +67,19 @@ impl Buffer {
     }
 
     /// Builds a buffer that contains `bytes`, with a larger capacity if they need it.
-    pub(crate) fn containing(bytes: &[u8], capacity: usize) -> Buffer {
+    pub fn containing(bytes: &[u8], capacity: usize) -> Buffer {
         let mut buffer = Buffer::new(capacity.max(bytes.len()));
         buffer.push(bytes);
         buffer
     }
 
     /// Returns the bytes that were read and not yet written.
-    pub(crate) fn filled(&self) -> &[u8] {
+    pub fn filled(&self) -> &[u8] {
         self.bytes.get(self.start..self.end).unwrap_or_default()
     }
 
     /// Returns the bytes that may be written now.
-    pub(crate) fn cleared(&self) -> &[u8] {
+    pub fn cleared(&self) -> &[u8] {
         let approved = match self.pieces.front() {
             Some(piece) => piece,
             None if self.ahead.is_empty() => self.filled().get(..self.cleared).unwrap_or_default(),
@@ -91,27 +91,27 @@ impl Buffer {
 
     /// Keeps the bytes that are approved or inserted from now on from being written, until
     /// [`Buffer::release`]. No approved bytes may still have to arrive.
-    pub(crate) fn withhold(&mut self) {
+    pub fn withhold(&mut self) {
         let pieces: usize = self.pieces.iter().map(Bytes::len).sum();
         self.before_withheld
             .get_or_insert(pieces + self.ahead.len() + self.cleared);
     }
 
-    pub(crate) fn release(&mut self) {
+    pub fn release(&mut self) {
         self.before_withheld = None;
     }
 
-    pub(crate) fn is_withholding(&self) -> bool {
+    pub fn is_withholding(&self) -> bool {
         self.before_withheld.is_some()
     }
 
     /// Whether all bytes that were approved for writing have been written.
-    pub(crate) fn all_sent(&self) -> bool {
+    pub fn all_sent(&self) -> bool {
         self.cleared().is_empty()
     }
 
     /// Records that `count` of the bytes approved for writing were written.
-    pub(crate) fn sent(&mut self, count: usize) {
+    pub fn sent(&mut self, count: usize) {
         if let Some(before_withheld) = &mut self.before_withheld {
             *before_withheld = before_withheld.saturating_sub(count);
         }
@@ -137,30 +137,30 @@ impl Buffer {
     }
 
     /// Returns the buffered bytes that are not approved for writing yet.
-    pub(crate) fn rest(&self) -> &[u8] {
+    pub fn rest(&self) -> &[u8] {
         self.filled().get(self.cleared..).unwrap_or_default()
     }
 
     /// Returns the bytes of [`Buffer::rest`], to be changed in place.
-    pub(crate) fn rest_mut(&mut self) -> &mut [u8] {
+    pub fn rest_mut(&mut self) -> &mut [u8] {
         let rest = self.start + self.cleared..self.end;
         self.bytes.get_mut(rest).unwrap_or_default()
     }
 
     /// Approves the next `count` bytes for writing, including bytes that have not arrived yet.
-    pub(crate) fn pass(&mut self, count: u64) {
+    pub fn pass(&mut self, count: u64) {
         let here = count.min(self.rest().len() as u64);
         self.cleared += here as usize;
         self.passing = self.passing.saturating_add(count - here);
     }
 
     /// Whether some bytes that are approved for writing have not arrived yet.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub fn is_passing(&self) -> bool {
         self.passing > 0
     }
 
     /// Queues bytes to be written before all buffered ones.
-    pub(crate) fn put_ahead(&mut self, bytes: &[u8]) {
+    pub fn put_ahead(&mut self, bytes: &[u8]) {
         match bytes.len() > self.capacity {
             true => self.put_piece(Bytes::copy_from_slice(bytes)),
             false => self.ahead.extend_from_slice(bytes),
@@ -168,7 +168,7 @@ impl Buffer {
     }
 
     /// Like [`Buffer::put_ahead`], but copies only as much as fits the capacity.
-    pub(crate) fn share_ahead(&mut self, bytes: &Bytes) {
+    pub fn share_ahead(&mut self, bytes: &Bytes) {
         match bytes.len() > self.capacity || self.is_backlogged() && !bytes.is_empty() {
             true => self.put_piece(bytes.clone()),
             false => self.ahead.extend_from_slice(bytes),
@@ -176,13 +176,13 @@ impl Buffer {
     }
 
     /// Queues bytes to be written after all approved ones. None of those may still have to arrive.
-    pub(crate) fn insert(&mut self, bytes: &[u8]) {
+    pub fn insert(&mut self, bytes: &[u8]) {
         self.move_cleared_ahead();
         self.put_ahead(bytes);
     }
 
     /// Removes the next `count` bytes that are not approved, including bytes that have not arrived.
-    pub(crate) fn discard(&mut self, count: u64) {
+    pub fn discard(&mut self, count: u64) {
         self.move_cleared_ahead();
         let here = count.min(self.rest().len() as u64);
         self.consume(here as usize);
@@ -194,17 +194,17 @@ impl Buffer {
     }
 
     /// Whether [`Buffer::insert`] would put its bytes between two messages.
-    pub(crate) fn is_between_messages(&self) -> bool {
+    pub fn is_between_messages(&self) -> bool {
         !self.is_passing()
     }
 
     /// Whether so many inserted bytes are unwritten that the protocol must not add more.
-    pub(crate) fn is_backlogged(&self) -> bool {
+    pub fn is_backlogged(&self) -> bool {
         self.ahead.len() >= self.capacity || !self.pieces.is_empty()
     }
 
     /// Joins inserted bytes with the approved ones behind them, so that one write takes both.
-    pub(crate) fn coalesce(&mut self) {
+    pub fn coalesce(&mut self) {
         if !self.ahead.is_empty() && self.ahead.len() + self.cleared < self.capacity {
             self.move_cleared_ahead();
         }
@@ -212,7 +212,7 @@ impl Buffer {
 
     /// Makes room for all of the message at the start of [`Buffer::rest`]. A rationed buffer only
     /// records the length, for [`Buffer::take_wanted`].
-    pub(crate) fn reserve(&mut self, length: usize) {
+    pub fn reserve(&mut self, length: usize) {
         if length <= self.capacity || self.is_enlarged() {
             return;
         }
@@ -223,27 +223,27 @@ impl Buffer {
     }
 
     /// Lets the buffer grow only by [`Buffer::enlarge`].
-    pub(crate) fn ration(&mut self) {
+    pub fn ration(&mut self) {
         self.is_rationed = true;
     }
 
     /// Returns the length that [`Buffer::reserve`] has recorded since the last call, or zero.
-    pub(crate) fn take_wanted(&mut self) -> usize {
+    pub fn take_wanted(&mut self) -> usize {
         std::mem::take(&mut self.wanted)
     }
 
     /// Allocates room for the next message, and for nothing behind it. So the buffer is empty, and
     /// shrinks again, as soon as that message has been written.
-    pub(crate) fn enlarge(&mut self, length: usize) {
+    pub fn enlarge(&mut self, length: usize) {
         self.relocate(self.cleared + length);
     }
 
-    pub(crate) fn is_enlarged(&self) -> bool {
+    pub fn is_enlarged(&self) -> bool {
         self.bytes.len() > self.capacity
     }
 
     /// Whether a large message, or a copy of one, is still in memory.
-    pub(crate) fn exceeds_capacity(&self) -> bool {
+    pub fn exceeds_capacity(&self) -> bool {
         self.is_enlarged() || !self.pieces.is_empty()
     }
 
@@ -259,7 +259,7 @@ impl Buffer {
     }
 
     /// Whether the buffer has room for more bytes.
-    pub(crate) fn has_room(&self) -> bool {
+    pub fn has_room(&self) -> bool {
         match self.is_enlarged() {
             true => self.end < self.bytes.len(),
             false => self.end - self.start < self.bytes.len(),
@@ -267,7 +267,7 @@ impl Buffer {
     }
 
     /// Returns the space to read into, which is empty only if the buffer is full.
-    pub(crate) fn room(&mut self) -> &mut [u8] {
+    pub fn room(&mut self) -> &mut [u8] {
         if self.start == self.end {
             self.start = 0;
             self.end = 0;
@@ -280,7 +280,7 @@ impl Buffer {
     }
 
     /// Records that `count` bytes have been read into [`Buffer::room`].
-    pub(crate) fn advance(&mut self, count: usize) {
+    pub fn advance(&mut self, count: usize) {
         self.end = (self.end + count).min(self.bytes.len());
         self.allocate_beyond(self.end);
         if self.passing > 0 {
@@ -292,7 +292,7 @@ impl Buffer {
     }
 
     /// Discards the first `count` buffered bytes, none of which may be approved for writing.
-    pub(crate) fn consume(&mut self, count: usize) {
+    pub fn consume(&mut self, count: usize) {
         self.start = (self.start + count).min(self.end);
         if self.is_enlarged() && self.start == self.end {
             self.relocate(0);
@@ -300,7 +300,7 @@ impl Buffer {
     }
 
     /// Appends bytes, and returns how many fit.
-    pub(crate) fn push(&mut self, bytes: &[u8]) -> usize {
+    pub fn push(&mut self, bytes: &[u8]) -> usize {
         self.allocate_beyond(self.end + bytes.len());
         let room = self.room();
         let count = bytes.len().min(room.len());

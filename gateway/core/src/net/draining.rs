@@ -23,13 +23,13 @@ pub(crate) struct Draining(watch::Sender<Stage>);
 
 /// The response of `/drain`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Progress {
+pub struct Progress {
     /// Whether `gateway drain` has been requested.
-    pub(crate) draining: bool,
+    pub draining: bool,
     /// Whether the draining gateway already refuses new clients.
-    pub(crate) closed: bool,
+    pub closed: bool,
     /// The number of clients that are still connected.
-    pub(crate) connections: i64,
+    pub connections: i64,
 }
 
 impl Draining {

@@ -18,7 +18,7 @@ use crate::limits::{HTTP_BUFFER_BYTES, HTTP_HEADER_TIMEOUT, HTTP_HEADERS_MAX, RE
 /// Serves one connection's requests in order, until it closes or the gateway stops. The last
 /// response of a stopping gateway has `Connection: close`; an idle connection is closed after a
 /// short delay.
-pub(crate) async fn serve<B, F, Answering>(
+pub async fn serve<B, F, Answering>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     phases: Option<Phases>,
     answer: F,

@@ -26,7 +26,7 @@ const DISCARDED_BYTES_MAX: usize = 1024 * 1024;
 
 /// How a session ended.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum End {
+pub enum End {
     #[error("the client closed its connection")]
     Client,
     #[error("the server closed its connection")]
@@ -44,7 +44,7 @@ pub(crate) enum End {
 impl End {
     /// Logs the end of an SQL session. A timeout gets a warning, because its client sees only a
     /// lost connection, and the server logs no cause either.
-    pub(crate) fn log(&self, peer: Peer) {
+    pub fn log(&self, peer: Peer) {
         match self {
             End::ServerBroke(error) if error.kind() == io::ErrorKind::TimedOut => tracing::warn!(
                 %peer,
@@ -59,32 +59,32 @@ impl End {
 
 /// The protocol's current constraints on the relay, in addition to the buffers' own.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowed {
+pub struct Allowed {
     /// The relay may read more from the client.
-    pub(crate) hear_client: bool,
+    pub hear_client: bool,
     /// The client's EOF may be forwarded to the server once all its bytes are sent.
-    pub(crate) end_server: bool,
+    pub end_server: bool,
     /// Nothing is in flight, so ending the session now interrupts nothing.
-    pub(crate) at_rest: bool,
+    pub at_rest: bool,
 }
 
 /// Which of the two connections returned `Pending` from their last read. They will wake the task,
 /// so they need not be polled again during this poll of the task. A write to a connection resets
 /// its flag, so that its error reply gets through while the other side sends without a pause.
 #[derive(Debug, Default)]
-pub(crate) struct Silent {
+pub struct Silent {
     client: bool,
     server: bool,
 }
 
-pub(crate) struct Legs {
-    pub(crate) client: Stream,
-    pub(crate) server: Stream,
+pub struct Legs {
+    pub client: Stream,
+    pub server: Stream,
     /// Whether the server gets its EOF without the closing message of TLS. During a statement,
     /// MariaDB takes any unread byte for a sign that its client is still there.
-    pub(crate) omits_close_notify: bool,
+    pub omits_close_notify: bool,
     /// Whether nothing may be written to the server, not even the bytes that TLS has buffered.
-    pub(crate) holds_input: bool,
+    pub holds_input: bool,
     window: Option<Window>,
     /// The number of bytes that were discarded since [`Legs::leave_client`].
     discarded: Option<usize>,
@@ -105,7 +105,7 @@ pub(crate) struct Legs {
 }
 
 impl Legs {
-    pub(crate) fn new(mut client: Stream, server: Stream) -> Legs {
+    pub fn new(mut client: Stream, server: Stream) -> Legs {
         Legs {
             leave: client.take_phases().map(Leave::new),
             client,
@@ -125,49 +125,49 @@ impl Legs {
 
     /// Lets the server stop reading, as it does while it waits for a lock. One lost probe of its
     /// window still ends a connection that has waited for longer than [`UNACKNOWLEDGED_MAX`].
-    pub(crate) fn tolerating_closed_window(mut self) -> Legs {
+    pub fn tolerating_closed_window(mut self) -> Legs {
         self.window = Some(Window::new(UNACKNOWLEDGED_MAX));
         self
     }
 
     /// Lets the session outlast the gateway's discovery of the server process that it has reached.
     /// Fails if the gateway has discovered another one during the login.
-    pub(crate) fn reach(&mut self, server: Option<ServerProcess>) -> Result<(), End> {
+    pub fn reach(&mut self, server: Option<ServerProcess>) -> Result<(), End> {
         let is_current = self.leave.as_mut().is_none_or(|it| it.reach(server));
         is_current.then_some(()).ok_or(End::Stopping)
     }
 
     /// Whether TLS may still buffer bytes for the server.
-    pub(crate) fn has_unflushed_input(&self) -> bool {
+    pub fn has_unflushed_input(&self) -> bool {
         self.flush_server
     }
 
     /// Returns the number of bytes that [`Legs::poll_move`] has read from the client, or written
     /// to either side.
-    pub(crate) fn transferred(&self) -> u64 {
+    pub fn transferred(&self) -> u64 {
         self.transferred
     }
 
     /// Whether the client has sent EOF.
-    pub(crate) fn client_ended(&self) -> bool {
+    pub fn client_ended(&self) -> bool {
         self.client_ended
     }
 
     /// Stops reading from the server, so that the end of its connection does not end the session.
     /// The protocol must tell the server to close that connection.
-    pub(crate) fn leave_server(&mut self) {
+    pub fn leave_server(&mut self) {
         self.has_left_server = true;
     }
 
     /// Continues without a client whose connection has broken, and discards the server's output.
-    pub(crate) fn leave_client(&mut self) {
+    pub fn leave_client(&mut self) {
         (self.client_ended, self.flush_client) = (true, false);
         self.discarded.get_or_insert(0);
     }
 
     /// Reads from and writes to the client and the server, wherever that is possible now. Returns
     /// `Pending` if no bytes can move.
-    pub(crate) fn poll_move(
+    pub fn poll_move(
         &mut self,
         cx: &mut Context<'_>,
         up: &mut Buffer,
@@ -242,7 +242,7 @@ impl Legs {
     }
 
     /// Sends the gateway's own bytes to the client.
-    pub(crate) async fn tell_client(&mut self, bytes: &[u8]) -> Result<(), End> {
+    pub async fn tell_client(&mut self, bytes: &[u8]) -> Result<(), End> {
         let outcome = async {
             self.client.write_all(bytes).await?;
             self.client.flush().await
@@ -251,7 +251,7 @@ impl Legs {
     }
 
     /// Sends the gateway's own bytes to the server.
-    pub(crate) async fn tell_server(&mut self, bytes: &[u8]) -> Result<(), End> {
+    pub async fn tell_server(&mut self, bytes: &[u8]) -> Result<(), End> {
         let outcome = async {
             self.server.write_all(bytes).await?;
             self.server.flush().await
@@ -261,7 +261,7 @@ impl Legs {
 
     /// Notes the end of the session. If the server may have been replaced, arranges that dropping
     /// the connection discards the kernel's backlog, which an ordinary close would keep sending.
-    pub(crate) fn stop_relaying(&mut self, end: &End) {
+    pub fn stop_relaying(&mut self, end: &End) {
         let is_blocked = self.window.as_ref().is_some_and(Window::is_exempt);
         self.holds_input |= is_blocked && matches!(end, End::Stopping);
         self.restore_limit();
@@ -275,7 +275,7 @@ impl Legs {
         }
     }
 
-    pub(crate) async fn close(&mut self) {
+    pub async fn close(&mut self) {
         // Ignore errors while shutting down the two connections, because the session is over.
         let _ = self.client.shutdown().await;
         let _ = poll_fn(|cx| self.poll_end_server(cx)).await;

@@ -7,13 +7,13 @@ use super::listen::Peer;
 use super::wire::Wire;
 
 /// The reason to refuse a remote client that has given no proof, and the remedies.
-pub(crate) const UNPROVEN: &str = "the gateway refuses a client from another machine that the \
+pub const UNPROVEN: &str = "the gateway refuses a client from another machine that the \
                                    server accepts without a password";
-pub(crate) const UNPROVEN_REMEDY: &str = "Make the server demand a password of this user from the \
+pub const UNPROVEN_REMEDY: &str = "Make the server demand a password of this user from the \
                                           gateway, or run a gateway on the client's machine.";
 
 /// Whether a client is on another machine. `peer` may come from a PROXY header.
-pub(crate) fn is_remote(client: &Wire, peer: Peer) -> bool {
+pub fn is_remote(client: &Wire, peer: Peer) -> bool {
     let (Some(stream), Peer::Tcp(named)) = (client.tcp(), peer) else {
         return false;
     };

@@ -14,7 +14,7 @@ use crate::net::tasks::Boxed;
 
 /// A gateway's stage in its life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub enum Phase {
     Serving,
     /// A successor accepts new clients. This gateway's sessions continue.
     Replaced,
@@ -27,7 +27,7 @@ pub(crate) enum Phase {
 
 /// The sessions that outlast the discovery of a server's restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Spared {
+pub enum Spared {
     On(ServerProcess),
     /// The sessions that began at this time or later, for sessions that do not know their process.
     Since(Instant),
@@ -44,10 +44,10 @@ impl Spared {
 
 /// Identifies one run of a database server by a hash of its ID, so that a [`Phase`] is `Copy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ServerProcess(u64);
+pub struct ServerProcess(u64);
 
 impl ServerProcess {
-    pub(crate) fn of(incarnation: &str) -> ServerProcess {
+    pub fn of(incarnation: &str) -> ServerProcess {
         let mut hasher = DefaultHasher::new();
         incarnation.hash(&mut hasher);
         ServerProcess(hasher.finish())

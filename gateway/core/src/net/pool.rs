@@ -19,7 +19,7 @@ use crate::limits::{
 use crate::net::tasks::{self, Boxed};
 use crate::net::upstream::CallError;
 
-pub(crate) struct Pool<T> {
+pub struct Pool<T> {
     /// The connections that are not in use, each with the time of its return, oldest first.
     idle: Mutex<Vec<(T, Instant)>>,
     /// The number of connections in use.
@@ -33,40 +33,40 @@ pub(crate) struct Pool<T> {
 
 /// The rule for closing idle connections.
 #[derive(Clone, Copy)]
-pub(crate) struct Retention {
-    pub(crate) idle_max: Duration,
+pub struct Retention {
+    pub idle_max: Duration,
     /// The number of connections that stay open however long they are idle.
-    pub(crate) reserve: usize,
+    pub reserve: usize,
 }
 
 impl Retention {
     /// Keeps one connection, for calls that must also work while the server is full.
-    pub(crate) const RESERVE: Retention = Retention {
+    pub const RESERVE: Retention = Retention {
         idle_max: OWN_CONNECTION_IDLE_MAX,
         reserve: 1,
     };
 
     /// Keeps connections only while there is work.
-    pub(crate) const ON_DEMAND: Retention = Retention {
+    pub const ON_DEMAND: Retention = Retention {
         idle_max: OWN_CONNECTION_IDLE_MAX,
         reserve: 0,
     };
 
     /// Closes connections soon after their use, so that periodic maintenance keeps none open.
-    pub(crate) const BRIEF: Retention = Retention {
+    pub const BRIEF: Retention = Retention {
         idle_max: IDLE_SEARCH_PAUSE,
         reserve: 0,
     };
 
     /// Returns this rule for the current configuration, and [`Retention::BRIEF`] for a replaced
     /// one, because any number of replaced configurations can have sessions left.
-    pub(crate) fn if_current(self, is_current: bool) -> Retention {
+    pub fn if_current(self, is_current: bool) -> Retention {
         if is_current { self } else { Retention::BRIEF }
     }
 }
 
 /// Counts a connection as in use until it is dropped.
-pub(crate) struct Loan(watch::Sender<usize>);
+pub struct Loan(watch::Sender<usize>);
 
 impl Drop for Loan {
     fn drop(&mut self) {
@@ -92,10 +92,7 @@ impl<T: Send + 'static> Pool<T> {
     ///
     /// # Errors
     /// The error of `open`, if the pool has no connection at all.
-    pub(crate) async fn take<F>(
-        self: &Arc<Self>,
-        open: impl Fn() -> F,
-    ) -> Result<(T, Loan), CallError>
+    pub async fn take<F>(self: &Arc<Self>, open: impl Fn() -> F) -> Result<(T, Loan), CallError>
     where
         F: Future<Output = Result<T, CallError>> + Send + 'static,
     {
@@ -160,30 +157,30 @@ impl<T: Send + 'static> Pool<T> {
     }
 
     /// Whether an attempt to open a connection has already taken [`BORROW_AFTER`].
-    pub(crate) fn has_late_attempt(&self) -> bool {
+    pub fn has_late_attempt(&self) -> bool {
         self.late_attempts.load(Ordering::Relaxed) > 0
     }
 
     /// Runs a periodic call after the others, unless those are slow. Overlapping calls would keep
     /// further connections open although no client works.
-    pub(crate) async fn in_turn<R>(&self, call: impl Future<Output = R>) -> R {
+    pub async fn in_turn<R>(&self, call: impl Future<Output = R>) -> R {
         let _turn = timeout(PERIODIC_TURN_WAIT, self.periodic.lock()).await;
         call.await
     }
 
     /// Returns a connection to the pool. No call may be in flight on it.
-    pub(crate) fn put(&self, connection: T, loan: Loan) {
+    pub fn put(&self, connection: T, loan: Loan) {
         self.idle().push((connection, Instant::now()));
         drop(loan);
     }
 
     /// Closes the idle connections for which the predicate is false.
-    pub(crate) fn retain(&self, keeps: impl Fn(&T) -> bool) {
+    pub fn retain(&self, keeps: impl Fn(&T) -> bool) {
         self.idle().retain(|(connection, _)| keeps(connection));
     }
 
     /// Closes the connections that have been idle for too long, except for the reserve.
-    pub(crate) fn close_idle(&self, retention: Retention) {
+    pub fn close_idle(&self, retention: Retention) {
         let mut idle = self.idle();
         let expired = idle.partition_point(|(_, since)| since.elapsed() >= retention.idle_max);
         let spare = idle.len().saturating_sub(retention.reserve);
@@ -192,12 +189,12 @@ impl<T: Send + 'static> Pool<T> {
 
     /// Returns the number of idle connections. Each may have broken unnoticed, and then costs a
     /// call one attempt.
-    pub(crate) fn idle_count(&self) -> usize {
+    pub fn idle_count(&self) -> usize {
         self.idle().len()
     }
 
     /// Whether no connection is open, idle or in use.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         *self.lent.borrow() == 0 && self.idle_count() == 0
     }
 

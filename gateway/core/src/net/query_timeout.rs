@@ -5,7 +5,7 @@ use crate::net::topology::Call;
 use crate::net::upstream::CallError;
 
 /// Awaits a query to the server at `address`. After a timeout, the query is still in flight.
-pub(crate) async fn in_time<T>(address: &str, query: Call<'_, T>) -> Result<T, CallError> {
+pub async fn in_time<T>(address: &str, query: Call<'_, T>) -> Result<T, CallError> {
     let answer = tokio::time::timeout(CHECK_QUERY_TIMEOUT, query).await;
     answer.map_err(|_| CallError::Unreachable {
         address: address.to_owned(),

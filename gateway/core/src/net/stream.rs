@@ -15,7 +15,7 @@ use super::wire::Wire;
 use crate::limits::UPSTREAM_CONNECT_TIMEOUT;
 
 /// A session's connection to its client or its server, plain or encrypted.
-pub(crate) enum Stream {
+pub enum Stream {
     Plain(Wire),
     Client(Box<server::TlsStream<Wire>>),
     Server(Box<client::TlsStream<Wire>>),
@@ -23,7 +23,7 @@ pub(crate) enum Stream {
 
 impl Stream {
     /// Returns the connection below the encryption.
-    pub(crate) fn wire_mut(&mut self) -> &mut Wire {
+    pub fn wire_mut(&mut self) -> &mut Wire {
         match self {
             Stream::Plain(wire) => wire,
             Stream::Client(stream) => stream.get_mut().0,
@@ -32,7 +32,7 @@ impl Stream {
     }
 
     /// Returns the server's certificate, if this is an encrypted connection to a server.
-    pub(crate) fn server_certificate(&self) -> Option<&[u8]> {
+    pub fn server_certificate(&self) -> Option<&[u8]> {
         let Stream::Server(stream) = self else {
             return None;
         };
@@ -41,7 +41,7 @@ impl Stream {
     }
 
     /// Closes a connection to a server, and returns the certificates that the server presented.
-    pub(crate) async fn into_server_chain(self) -> Vec<CertificateDer<'static>> {
+    pub async fn into_server_chain(self) -> Vec<CertificateDer<'static>> {
         let Stream::Server(mut stream) = self else {
             return Vec::new();
         };
@@ -57,7 +57,7 @@ impl Stream {
     }
 
     /// Returns the TLS error that has ended a connection to a server, if any.
-    pub(crate) fn tls_error(&mut self) -> Option<rustls::Error> {
+    pub fn tls_error(&mut self) -> Option<rustls::Error> {
         match self {
             Stream::Server(stream) => stream.get_mut().1.process_new_packets().err(),
             Stream::Plain(_) | Stream::Client(_) => None,
@@ -65,7 +65,7 @@ impl Stream {
     }
 
     /// Takes the subscription to the gateway's life cycle state, if this is a client's connection.
-    pub(crate) fn take_phases(&mut self) -> Option<Phases> {
+    pub fn take_phases(&mut self) -> Option<Phases> {
         match self {
             Stream::Plain(wire) => wire.take_phases(),
             Stream::Client(stream) => stream.get_mut().0.take_phases(),
@@ -119,7 +119,7 @@ impl AsyncWrite for Stream {
 }
 
 /// Reads into a buffer's free space, and returns the number of bytes.
-pub(crate) fn poll_read(
+pub fn poll_read(
     stream: &mut Stream,
     cx: &mut Context<'_>,
     buffer: &mut Buffer,

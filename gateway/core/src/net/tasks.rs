@@ -14,13 +14,11 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Like [`tokio::spawn`].
-pub(crate) fn spawn<T: Send + 'static>(
-    task: impl Future<Output = T> + Send + 'static,
-) -> JoinHandle<T> {
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn::<Boxed<'static, T>>(Box::pin(task))
 }
 
-pub(crate) trait SpawnBoxed<T> {
+pub trait SpawnBoxed<T> {
     /// Like [`JoinSet::spawn`].
     fn spawn_boxed(&mut self, task: impl Future<Output = T> + Send + 'static) -> AbortHandle;
 }
@@ -32,16 +30,16 @@ impl<T: Send + 'static> SpawnBoxed<T> for JoinSet<T> {
 }
 
 /// A runtime on the caller's thread, for commands that wait for one call at a time.
-pub(crate) struct Runtime(tokio::runtime::Runtime);
+pub struct Runtime(tokio::runtime::Runtime);
 
 impl Runtime {
-    pub(crate) fn new() -> io::Result<Runtime> {
+    pub fn new() -> io::Result<Runtime> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().build().map(Runtime)
     }
 
     /// Runs a future to completion.
-    pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let (mut future, mut output) = (Box::pin(future), None);
         self.poll_until_ready(&mut |cx| future.as_mut().poll(cx).map(|it| output = Some(it)));
         output.expect("a ready future has stored its output")

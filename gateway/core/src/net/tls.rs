@@ -2,8 +2,8 @@
 //! crypto provider is passed explicitly, so that no process-wide default matters.
 
 mod advice;
-pub(crate) mod chain;
-pub(crate) mod credentials;
+pub mod chain;
+pub mod credentials;
 mod verifier;
 
 use std::error::Error;
@@ -70,14 +70,14 @@ pub fn acceptor(files: &TlsFiles, protocols: &[&[u8]]) -> Result<Arc<ServerConfi
 }
 
 /// A self-signed certificate, for clients that want to encrypt when none is configured.
-pub(crate) struct OwnCertificate {
-    pub(crate) config: Arc<ServerConfig>,
-    pub(crate) der: Vec<u8>,
+pub struct OwnCertificate {
+    pub config: Arc<ServerConfig>,
+    pub der: Vec<u8>,
 }
 
 impl OwnCertificate {
     /// Generates a new key and certificate.
-    pub(crate) fn new() -> Result<OwnCertificate, TlsError> {
+    pub fn new() -> Result<OwnCertificate, TlsError> {
         let failed = |reason: String| unusable(Path::new("the gateway's own certificate"), reason);
         let name = vec!["lockd-gateway".to_owned()];
         let made = rcgen::generate_simple_self_signed(name).map_err(|e| failed(e.to_string()))?;
@@ -163,7 +163,7 @@ impl Connector {
 }
 
 /// Whether TLS itself caused an error, and not the network below it or the protocol above it.
-pub(crate) fn is_cause_of(error: &(dyn Error + 'static)) -> bool {
+pub fn is_cause_of(error: &(dyn Error + 'static)) -> bool {
     // The `source` of an I/O error skips the error that it wraps.
     let wrapped = error.downcast_ref().and_then(io::Error::get_ref);
     match wrapped {
@@ -231,7 +231,7 @@ pub(crate) fn outgoing(
 }
 
 /// Returns the name that a server's certificate must match.
-pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
+pub fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(host.to_owned()).map_err(|_| {
         let reason = "not a valid host name for TLS";
         unusable(Path::new(host), reason)

@@ -5,7 +5,7 @@
 //! and the process builds a gateway for that one address.
 //!
 //! [`Primary`] tells sessions and monitoring whether there is a primary now, and
-//! [`PrimaryProbe`] whether it has accepted writes without interruption. `failover` decides whether
+//! `PrimaryProbe` whether it has accepted writes without interruption. `failover` decides whether
 //! holders depend on that, and `recorder` stores the reason in the fence.
 //!
 //! The choice affects availability only. For safety each session asks on its own connection which
@@ -25,22 +25,22 @@ mod survey;
 
 use std::sync::Arc;
 
-pub(crate) use self::choice::{Choice, Found};
-pub(crate) use self::failover::Replicas;
+pub use self::choice::{Choice, Found};
+pub use self::failover::Replicas;
 pub(crate) use self::listing::Listed;
-pub(crate) use self::note::{failover_note, upgrade_note};
-pub(crate) use self::primary::Primary;
+pub use self::note::{failover_note, upgrade_note};
+pub use self::primary::Primary;
 pub(crate) use self::primary_probe::PrimaryProbe;
-pub(crate) use self::survey::{Survey, addresses};
+pub use self::survey::{Survey, addresses};
 use crate::config::{Endpoint, Upstream};
 use crate::net::tasks::Boxed;
 use crate::net::upstream::CallError;
 
 /// The future of a call to a database server.
-pub(crate) type Call<'a, T> = Boxed<'a, Result<T, CallError>>;
+pub type Call<'a, T> = Boxed<'a, Result<T, CallError>>;
 
 /// The section of a configuration whose servers can fail over.
-pub(crate) trait Topology: Send + Sync {
+pub trait Topology: Send + Sync {
     /// Returns the hosts that may be the primary. Called before each round of probes.
     fn hosts(&self) -> Call<'_, Hosts>;
 
@@ -63,21 +63,21 @@ pub(crate) trait Topology: Send + Sync {
 
 /// The hosts that may be the primary.
 #[derive(Clone, Debug)]
-pub(crate) struct Hosts {
-    pub(crate) all: Vec<Endpoint>,
+pub struct Hosts {
+    pub all: Vec<Endpoint>,
     /// Whether the failover manager is about to name another primary. The current one may accept
     /// writes until then, and lose them.
-    pub(crate) is_failing_over: bool,
+    pub is_failing_over: bool,
     /// The version of the failover manager's configuration, if a manager names the hosts.
-    pub(crate) epoch: Option<Epoch>,
+    pub epoch: Option<Epoch>,
 }
 
 /// The highest configuration epoch among the Sentinels that have answered.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Epoch {
-    pub(crate) number: u64,
+pub struct Epoch {
+    pub number: u64,
     /// Whether more than half of the configured Sentinels have answered.
-    pub(crate) is_of_majority: bool,
+    pub is_of_majority: bool,
 }
 
 impl From<Vec<Endpoint>> for Hosts {
@@ -91,25 +91,25 @@ impl From<Vec<Endpoint>> for Hosts {
 }
 
 /// A connection that asks one server for its role.
-pub(crate) trait Prober: Send {
+pub trait Prober: Send {
     fn probe(&mut self) -> Call<'_, Probe>;
 }
 
 /// A server's answer to a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Probe {
+pub struct Probe {
     /// An ID of the server process, which differs between servers and between two starts of one
     /// server.
-    pub(crate) incarnation: String,
-    pub(crate) role: Role,
+    pub incarnation: String,
+    pub role: Role,
     /// Whether the server is a PostgreSQL standby, whose promotion begins a new era.
-    pub(crate) is_in_recovery: bool,
-    pub(crate) replicas: Replicas,
+    pub is_in_recovery: bool,
+    pub replicas: Replicas,
 }
 
 /// Whether a server takes writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub enum Role {
     Primary,
     /// The server is not a standby, but is configured to refuse writes. The gateway uses it only if
     /// it is the only server.
@@ -118,7 +118,7 @@ pub(crate) enum Role {
 }
 
 /// Returns the configuration with its current primary as the only server.
-pub(crate) async fn locate(upstream: &Upstream) -> Result<Upstream, CallError> {
+pub async fn locate(upstream: &Upstream) -> Result<Upstream, CallError> {
     match upstream.topology() {
         Some(topology) => Ok(topology.at(&find(&topology).await?)),
         None => Ok(upstream.clone()),
@@ -127,7 +127,7 @@ pub(crate) async fn locate(upstream: &Upstream) -> Result<Upstream, CallError> {
 
 /// Returns the address of the current primary. A single host is returned even if it is no primary,
 /// so that the caller's own connection reports the reason.
-pub(crate) async fn find(topology: &Arc<dyn Topology>) -> Result<Endpoint, CallError> {
+pub async fn find(topology: &Arc<dyn Topology>) -> Result<Endpoint, CallError> {
     let hosts = topology.hosts().await?.all;
     let only = hosts.first().filter(|_| hosts.len() == 1);
     if let Some(host) = only

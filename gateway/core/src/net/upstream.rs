@@ -20,7 +20,7 @@ const CALL_FAILED: &str = "a call to the server failed";
 
 /// A server's address and TLS settings.
 #[derive(Clone)]
-pub(crate) struct Target {
+pub struct Target {
     /// The kind of server, for messages.
     server: &'static str,
     place: Location,
@@ -126,9 +126,9 @@ pub enum CallError {
 #[error("{message}{suffix}")]
 pub struct ErrorReply {
     /// PostgreSQL's SQLSTATE, MySQL's error number, or the first word of Redis's message.
-    pub(crate) code: String,
+    pub code: String,
     /// The server's own words.
-    pub(crate) message: String,
+    pub message: String,
     /// The text that is printed after the message: a SQL server's code, and advice.
     suffix: String,
 }
@@ -178,7 +178,7 @@ pub enum InstallError {
 }
 
 impl InstallError {
-    pub(crate) fn authentication(error: CallError, sources: &Sources) -> InstallError {
+    pub fn authentication(error: CallError, sources: &Sources) -> InstallError {
         InstallError::Authentication {
             error: Box::new(error),
             sources: sources.to_string(),
@@ -186,7 +186,7 @@ impl InstallError {
     }
 
     /// Returns the failed calls behind this error, one for each server.
-    pub(crate) fn causes(&self) -> &[CallError] {
+    pub fn causes(&self) -> &[CallError] {
         match self {
             InstallError::Call(error) => error.causes(),
             InstallError::Authentication { error, .. } => error.causes(),
@@ -196,14 +196,14 @@ impl InstallError {
 }
 
 impl ErrorReply {
-    pub(crate) fn has_code(&self, code: impl Display) -> bool {
+    pub fn has_code(&self, code: impl Display) -> bool {
         self.code == code.to_string()
     }
 }
 
 impl CallError {
     /// Builds the error for a SQL server's refusal, with its SQLSTATE or error number.
-    pub(crate) fn coded(message: &str, code: impl Display) -> CallError {
+    pub fn coded(message: &str, code: impl Display) -> CallError {
         CallError::Server(ErrorReply {
             code: code.to_string(),
             message: message.to_owned(),
@@ -212,7 +212,7 @@ impl CallError {
     }
 
     /// Builds the error for a reply whose first word is its code.
-    pub(crate) fn of_reply(message: &str) -> CallError {
+    pub fn of_reply(message: &str) -> CallError {
         let code = message.split_ascii_whitespace().next().unwrap_or_default();
         CallError::Server(ErrorReply {
             code: code.to_owned(),
@@ -222,7 +222,7 @@ impl CallError {
     }
 
     /// Appends a hint in parentheses: see [`CallError::with_suffix`].
-    pub(crate) fn with_hint(self, hint: Option<&str>) -> CallError {
+    pub fn with_hint(self, hint: Option<&str>) -> CallError {
         match hint {
             Some(hint) => self.with_suffix(&format!(" ({hint})")),
             None => self,
@@ -230,7 +230,7 @@ impl CallError {
     }
 
     /// Appends a text to the message of a refused login or call. Other errors stay as they are.
-    pub(crate) fn with_suffix(mut self, suffix: &str) -> CallError {
+    pub fn with_suffix(mut self, suffix: &str) -> CallError {
         match &mut self {
             CallError::Server(reply) => reply.suffix.push_str(suffix),
             CallError::Failed(reason) => reason.push_str(suffix),
@@ -240,7 +240,7 @@ impl CallError {
     }
 
     /// Returns the failed calls behind this error, one for each server.
-    pub(crate) fn causes(&self) -> &[CallError] {
+    pub fn causes(&self) -> &[CallError] {
         match self {
             CallError::NoPrimary { causes, .. } => causes,
             _ => std::slice::from_ref(self),
@@ -248,7 +248,7 @@ impl CallError {
     }
 
     /// Returns the error that the server has sent, if there is one.
-    pub(crate) fn reply(&self) -> Option<&ErrorReply> {
+    pub fn reply(&self) -> Option<&ErrorReply> {
         match self {
             CallError::Server(reply) => Some(reply),
             _ => None,
@@ -256,13 +256,13 @@ impl CallError {
     }
 
     /// Returns whether the server has sent an error with this code.
-    pub(crate) fn has_code(&self, code: impl Display) -> bool {
+    pub fn has_code(&self, code: impl Display) -> bool {
         self.reply().is_some_and(|reply| reply.has_code(code))
     }
 
     /// Adds the address to the error of a login that timed out or broke. That happens if the port
     /// belongs to another kind of server.
-    pub(crate) fn of_login_at(self, servers: &[Endpoint]) -> CallError {
+    pub fn of_login_at(self, servers: &[Endpoint]) -> CallError {
         match (&self, servers) {
             (CallError::Timeout | CallError::Broken(_), [server]) => CallError::Unreachable {
                 address: server.to_string(),
@@ -274,7 +274,7 @@ impl CallError {
     }
 
     /// Returns whether the host refused the connection, which shows that no server runs there.
-    pub(crate) fn is_port_closed(&self) -> bool {
+    pub fn is_port_closed(&self) -> bool {
         match self {
             CallError::Dial(DialError::Connect { source, .. }) => {
                 source.kind() == io::ErrorKind::ConnectionRefused
@@ -300,7 +300,7 @@ impl CallError {
     }
 
     /// Returns whether the server was reached, and TLS with it could not be completed.
-    pub(crate) fn is_tls_failure(&self) -> bool {
+    pub fn is_tls_failure(&self) -> bool {
         match self {
             CallError::Dial(DialError::Connect { source, .. }) => tls::is_cause_of(source),
             CallError::Dial(DialError::NoTls { .. }) | CallError::Handshake { .. } => true,
@@ -334,6 +334,12 @@ impl From<CallError> for Refusal {
     }
 }
 
+impl From<io::Error> for CallError {
+    fn from(error: io::Error) -> CallError {
+        CallError::Broken(error.to_string())
+    }
+}
+
 impl From<TlsError> for InstallError {
     fn from(error: TlsError) -> InstallError {
         InstallError::Call(error.into())
@@ -343,7 +349,7 @@ impl From<TlsError> for InstallError {
 impl Target {
     /// Builds the address and TLS settings for a server of this kind. `ca` is used by the TLS modes
     /// that verify the server.
-    pub(crate) fn new(
+    pub fn new(
         server: &'static str,
         place: Location,
         host: &str,
@@ -359,7 +365,7 @@ impl Target {
     }
 
     /// Dials this address instead of resolving the host. TLS still verifies the host's name.
-    pub(crate) fn at(mut self, address: Option<IpAddr>) -> Target {
+    pub fn at(mut self, address: Option<IpAddr>) -> Target {
         if let (Location::Tcp(host, _), Some(address)) = (&mut self.place, address) {
             *host = address.to_string();
         }
@@ -368,7 +374,7 @@ impl Target {
 
     /// Presents this client certificate to the server. Only for the gateway's own logins: on a
     /// client's session it would authenticate the client as the gateway.
-    pub(crate) fn with_identity(mut self, files: Option<&TlsFiles>) -> Result<Target, TlsError> {
+    pub fn with_identity(mut self, files: Option<&TlsFiles>) -> Result<Target, TlsError> {
         if let (Some((connector, _)), Some(files)) = (&mut self.tls, files) {
             *connector = Connector::new(Outgoing {
                 identity: Some(files.clone()),
@@ -379,7 +385,7 @@ impl Target {
     }
 
     /// Names this application protocol in the TLS handshake (ALPN).
-    pub(crate) fn with_alpn(mut self, alpn: Option<&'static [u8]>) -> Result<Target, TlsError> {
+    pub fn with_alpn(mut self, alpn: Option<&'static [u8]>) -> Result<Target, TlsError> {
         if let (Some((connector, _)), Some(_)) = (&mut self.tls, alpn) {
             let settings = connector.settings().clone();
             *connector = Connector::new(Outgoing { alpn, ..settings })?;
@@ -387,27 +393,27 @@ impl Target {
         Ok(self)
     }
 
-    pub(crate) fn has_alpn(&self) -> bool {
+    pub fn has_alpn(&self) -> bool {
         let tls = self.tls.as_ref();
         tls.is_some_and(|(connector, _)| connector.settings().alpn.is_some())
     }
 
     /// Returns the server's address, for messages.
-    pub(crate) fn address(&self) -> String {
+    pub fn address(&self) -> String {
         self.place.to_string()
     }
 
-    pub(crate) fn tls_mode(&self) -> UpstreamTls {
+    pub fn tls_mode(&self) -> UpstreamTls {
         self.mode
     }
 
     /// Whether connections are encrypted.
-    pub(crate) fn wants_tls(&self) -> bool {
+    pub fn wants_tls(&self) -> bool {
         self.tls.is_some()
     }
 
     /// Connects, and starts TLS if configured.
-    pub(crate) async fn dial(&self) -> Result<Stream, DialError> {
+    pub async fn dial(&self) -> Result<Stream, DialError> {
         self.in_time(async { self.encrypt(self.place.connect().await?).await })
             .await?
             .map_err(|source| self.failed(source))
@@ -415,14 +421,14 @@ impl Target {
 
     /// Connects without TLS. Also returns the local port, by which the server identifies the
     /// connection; a Unix socket has none.
-    pub(crate) async fn connect(&self) -> io::Result<(Wire, Option<u16>)> {
+    pub async fn connect(&self) -> io::Result<(Wire, Option<u16>)> {
         let wire = self.place.connect().await?;
         let port = wire.own_port()?;
         Ok((wire, port))
     }
 
     /// Starts TLS, if configured.
-    pub(crate) async fn encrypt(&self, wire: Wire) -> io::Result<Stream> {
+    pub async fn encrypt(&self, wire: Wire) -> io::Result<Stream> {
         match &self.tls {
             None => Ok(Stream::Plain(wire)),
             Some((connector, name)) => connector.connect(name, wire).await,
@@ -430,22 +436,19 @@ impl Target {
     }
 
     /// Applies the connect timeout to a future.
-    pub(crate) async fn in_time<T>(
-        &self,
-        dialled: impl Future<Output = T>,
-    ) -> Result<T, DialError> {
+    pub async fn in_time<T>(&self, dialled: impl Future<Output = T>) -> Result<T, DialError> {
         let dialled = tokio::time::timeout(UPSTREAM_CONNECT_TIMEOUT, dialled).await;
         dialled.map_err(|_| self.timed_out())
     }
 
-    pub(crate) fn timed_out(&self) -> DialError {
+    pub fn timed_out(&self) -> DialError {
         DialError::Timeout {
             server: self.server,
             address: self.address(),
         }
     }
 
-    pub(crate) fn failed(&self, source: io::Error) -> DialError {
+    pub fn failed(&self, source: io::Error) -> DialError {
         DialError::Connect {
             server: self.server,
             address: self.address(),

@@ -18,7 +18,7 @@ use crate::net::phase::Phases;
 
 /// Where a server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Location {
+pub enum Location {
     Tcp(String, u16),
     Unix(PathBuf),
 }
@@ -26,7 +26,7 @@ pub(crate) enum Location {
 impl Location {
     /// Builds an address. A host that begins with `/` means a Unix socket, whose path `file`
     /// derives from host and port.
-    pub(crate) fn new(host: &str, port: u16, file: impl Fn(&Path, u16) -> PathBuf) -> Location {
+    pub fn new(host: &str, port: u16, file: impl Fn(&Path, u16) -> PathBuf) -> Location {
         match host.starts_with('/') {
             true => Location::Unix(file(Path::new(host), port)),
             false => Location::Tcp(host.to_owned(), port),
@@ -59,7 +59,7 @@ impl fmt::Display for Location {
 }
 
 /// Connects to a server that may stop reading for any length of time.
-pub(crate) async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     let stream = Resolver::system().connect(host, port).await?;
     prepare(&stream)?;
     Ok(stream)
@@ -96,7 +96,7 @@ impl Traffic {
 
 /// Permits and observes each write to a socket. It acts below TLS, so that it also covers the data
 /// that TLS has buffered.
-pub(crate) trait WriteGate: Send + Sync {
+pub trait WriteGate: Send + Sync {
     /// Fails if no more bytes may be sent.
     fn before_write(&self) -> io::Result<()>;
 
@@ -161,22 +161,22 @@ impl Wire {
     }
 
     /// Returns another subscription to the gateway's life cycle state, for a client's connection.
-    pub(crate) fn phases(&self) -> Option<Phases> {
+    pub fn phases(&self) -> Option<Phases> {
         self.phases.clone()
     }
 
     /// Takes the subscription to the gateway's life cycle state, if this is a client's connection.
-    pub(crate) fn take_phases(&mut self) -> Option<Phases> {
+    pub fn take_phases(&mut self) -> Option<Phases> {
         self.phases.take()
     }
 
     /// Makes all further writes pass this gate.
-    pub(crate) fn set_gate(&mut self, gate: Arc<dyn WriteGate>) {
+    pub fn set_gate(&mut self, gate: Arc<dyn WriteGate>) {
         self.gate = Some(gate);
     }
 
     /// Returns the TCP stream, or `None` for a Unix socket.
-    pub(crate) fn tcp(&self) -> Option<&TcpStream> {
+    pub fn tcp(&self) -> Option<&TcpStream> {
         match &self.stream {
             Bare::Tcp(stream) => Some(stream),
             Bare::Unix(_) => None,
@@ -185,7 +185,7 @@ impl Wire {
 
     /// Returns the local port, by which the server identifies this connection. A Unix socket has
     /// none.
-    pub(crate) fn own_port(&self) -> io::Result<Option<u16>> {
+    pub fn own_port(&self) -> io::Result<Option<u16>> {
         let address = self.tcp().map(TcpStream::local_addr).transpose()?;
         Ok(address.map(|address| address.port()))
     }

@@ -23,7 +23,7 @@ const RECORD_PAUSE: Duration = Duration::from_secs(60);
 
 /// Returns a note if the fence lists another cell. Without the cell's file, which `install` does
 /// not need, there is nothing to compare.
-pub(crate) async fn finding(config: &Config, admin_url: Option<&str>) -> Option<Finding> {
+pub async fn finding(config: &Config, admin_url: Option<&str>) -> Option<Finding> {
     let own = own_cells(&config.locks)?;
     let listed = exchange(&config.upstream, admin_url, &[]).await.ok()?;
     note(&config.upstream, &own, &listed)

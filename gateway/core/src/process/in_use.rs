@@ -66,12 +66,12 @@ impl Settings {
 }
 
 /// Names this program's version and commit.
-pub(crate) fn build() -> String {
+pub fn build() -> String {
     version::describe(env!("CARGO_PKG_VERSION"), version::commit())
 }
 
 /// Names the SQL servers and the database of a configuration, as a reader of the status sees them.
-pub(crate) fn server(upstream: &Upstream) -> String {
+pub fn server(upstream: &Upstream) -> String {
     let Some(server) = upstream.sql_server() else {
         return String::new();
     };
@@ -82,7 +82,7 @@ pub(crate) fn server(upstream: &Upstream) -> String {
 }
 
 /// Lists the files that a gateway reads for its clients, its SQL server and its cell.
-pub(crate) fn files(config: &Config) -> Vec<PathBuf> {
+pub fn files(config: &Config) -> Vec<PathBuf> {
     let server = config.upstream.sql_server();
     let of_server = server.iter().flat_map(|it| [it.password_file, it.ca]);
     let mut files = Vec::from_iter(config.file.clone());

@@ -8,10 +8,10 @@ use crate::lock_service::{Cell, EtcdCell, LockdCell, Witness, ZookeeperCell};
 use crate::process::error::ServeError;
 
 /// The gateway's ticket verifier and its client of the lock service, which has not connected yet.
-pub(crate) struct Locks {
-    pub(crate) tickets: Tickets,
+pub struct Locks {
+    pub tickets: Tickets,
     /// The lock service, which the gateway asks whether a token is still granted.
-    pub(crate) cell: Arc<dyn Cell>,
+    pub cell: Arc<dyn Cell>,
     /// The source of grants for eager fencing, if the lock service is lockd.
     pub(crate) followed: Option<Arc<LockdCell>>,
 }
@@ -19,7 +19,7 @@ pub(crate) struct Locks {
 impl Locks {
     /// Builds the ticket verifier and the lock service's client, reading their keys and
     /// certificates. Needs an async runtime.
-    pub(crate) fn new(config: &LockService) -> Result<Locks, ServeError> {
+    pub fn new(config: &LockService) -> Result<Locks, ServeError> {
         Ok(match config {
             LockService::Lockd(client_config) => {
                 let cell = Arc::new(LockdCell::new(client_config.clone()));

@@ -14,7 +14,7 @@ use crate::process::lock_service::Locks;
 use crate::telemetry::watched::Watched;
 
 /// A gateway in front of one server.
-pub(crate) trait Served: Watched + 'static {
+pub trait Served: Watched + 'static {
     /// Serves the listener's clients until the future is dropped.
     fn serve(self: Arc<Self>, entrance: Entrance) -> Serving;
 
@@ -33,7 +33,7 @@ pub(crate) trait Served: Watched + 'static {
 }
 
 /// Builds a gateway in front of a server that has a fence of its own, not yet serving.
-pub(crate) fn fenced<S: Backend>(
+pub fn fenced<S: Backend>(
     config: &Config,
     section: &S::Section,
     locks: &Locks,

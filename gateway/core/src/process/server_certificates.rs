@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use webpki::KeyUsage;
 
 pub use self::defaults::Unverified;
-pub(crate) use self::defaults::require_verified;
+pub use self::defaults::require_verified;
 use crate::config::{Config, Endpoint, LockService, TlsFiles, UpstreamTls, ZookeeperConfig};
 use crate::limits::{ADDRESSES_PER_HOST_MAX, SERVER_CERTIFICATE_PAUSE};
 use crate::net::tasks::SpawnBoxed as _;
@@ -86,7 +86,7 @@ struct Reading {
 }
 
 /// Returns a note for each certificate that expires soon, and for each server that cannot be asked.
-pub(crate) async fn findings(config: &Config) -> Vec<Finding> {
+pub async fn findings(config: &Config) -> Vec<Finding> {
     let readings = read_all(config).await;
     readings.iter().flat_map(Reading::notes).collect()
 }
@@ -193,7 +193,7 @@ impl Host {
     }
 
     /// Returns the host's address and TLS settings. `server` names its kind in messages.
-    pub(crate) fn target(&self, server: &'static str) -> Result<Target, TlsError> {
+    pub fn target(&self, server: &'static str) -> Result<Target, TlsError> {
         let Endpoint { host, port, .. } = &self.endpoint;
         let place = Location::Tcp(host.clone(), *port);
         let target = Target::new(server, place, host, self.tls, self.ca.as_deref())?;

@@ -18,7 +18,7 @@ pub(crate) fn hangups() -> Option<Signal> {
 }
 
 /// The signals that end the program.
-pub(crate) struct Ends {
+pub struct Ends {
     terminate: Signal,
     interrupt: Signal,
 }
@@ -28,7 +28,7 @@ impl Ends {
     ///
     /// # Errors
     /// If signals cannot be received.
-    pub(crate) fn new() -> io::Result<Ends> {
+    pub fn new() -> io::Result<Ends> {
         // Handle SIGHUP from here on, so that it does not end even a gateway that has no
         // certificate to reload.
         drop(hangups());
@@ -39,7 +39,7 @@ impl Ends {
     }
 
     /// Waits for SIGTERM or SIGINT.
-    pub(crate) async fn next(&mut self) {
+    pub async fn next(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}

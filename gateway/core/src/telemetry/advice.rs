@@ -6,7 +6,7 @@ use crate::config::{Config, Upstream, UpstreamTls};
 use crate::telemetry::findings::Finding;
 
 /// Returns the notes on a configuration, for `install`, `check` and the start of a gateway.
-pub(crate) fn findings(config: &Config) -> Vec<Finding> {
+pub fn findings(config: &Config) -> Vec<Finding> {
     let locks = BTreeSet::from_iter(config.upstream.rule_locks());
     let starred = locks.iter().filter(|lock| lock.contains('*'));
     let stars = starred.map(|lock| literal_star(lock));

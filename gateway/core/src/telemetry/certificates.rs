@@ -62,7 +62,7 @@ pub(crate) async fn watch(config: Config, telemetry: Arc<Telemetry>) {
 
 /// Returns a problem for each expired certificate, and a note for each that expires soon. An
 /// unusable client configuration is only a note, because an administrator's machine may lack it.
-pub(crate) fn findings(config: &Config) -> Vec<Finding> {
+pub fn findings(config: &Config) -> Vec<Finding> {
     let finding = |certificate: &Certificate| {
         let validity = certificate.validity()?;
         let warning = validity.warning(&certificate.name())?;

@@ -9,7 +9,7 @@ use lockd_protocol::login::Claim;
 use super::{Consequence, Overtaken, Refused, Telemetry, Who, Work, spans};
 
 /// The telemetry of one client's connection.
-pub(crate) struct Client {
+pub struct Client {
     telemetry: Arc<Telemetry>,
     who: Who,
     /// The client's key in the list of clients with admitted tickets, if it has any.
@@ -20,7 +20,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(telemetry: Arc<Telemetry>, who: Who) -> Client {
+    pub fn new(telemetry: Arc<Telemetry>, who: Who) -> Client {
         Client {
             telemetry,
             who,
@@ -30,12 +30,12 @@ impl Client {
         }
     }
 
-    pub(crate) fn who(&self) -> &Who {
+    pub fn who(&self) -> &Who {
         &self.who
     }
 
     /// Records the user name and the application name that the client gives.
-    pub(crate) fn is_known_as(&mut self, user: &[u8], application: &[u8]) {
+    pub fn is_known_as(&mut self, user: &[u8], application: &[u8]) {
         self.who = Who::new(self.who.peer, user, application);
     }
 
@@ -58,7 +58,7 @@ impl Client {
     }
 
     /// Begins or ends the span of a transaction or command. Called for each message.
-    pub(crate) fn note_rest(&mut self, at_rest: bool) {
+    pub fn note_rest(&mut self, at_rest: bool) {
         if at_rest {
             self.transaction = None;
         } else if self.transaction.is_none() && self.listed.is_some() {
@@ -67,13 +67,13 @@ impl Client {
     }
 
     /// Records that the gateway refused the client's tickets, or its write to this resource.
-    pub(crate) fn refused(&self, refusal: &Refusal, resource: &str) {
+    pub fn refused(&self, refusal: &Refusal, resource: &str) {
         self.telemetry
             .refused_by_fence(&self.who, refusal, resource);
     }
 
     /// Records that the gateway refused a login whose user name has these locks.
-    pub(crate) fn refused_login(&self, refusal: &Refusal, claims: &[Claim]) {
+    pub fn refused_login(&self, refusal: &Refusal, claims: &[Claim]) {
         if matches!(
             refusal,
             Refusal::Stale { .. } | Refusal::UnreachedToken { .. }
@@ -91,18 +91,18 @@ impl Client {
     }
 
     /// Records that the gateway has ended the client's work, if the reason is a stale ticket.
-    pub(crate) fn fenced_out(&self, reason: &Refusal, outcome: Consequence) {
+    pub fn fenced_out(&self, reason: &Refusal, outcome: Consequence) {
         if let (Refusal::Stale { .. }, Some(ticket)) = (reason, Overtaken::of(reason)) {
             self.telemetry.fenced_out(&self.who, ticket, outcome);
         }
     }
 
     /// Records a request that has passed only because the guard rules observe.
-    pub(crate) fn observed(&self, refused: Refused<'_>) {
+    pub fn observed(&self, refused: Refused<'_>) {
         self.telemetry.observed(&self.who, refused);
     }
 
-    pub(crate) fn refused_by_server(&self, refused: Refused<'_>) {
+    pub fn refused_by_server(&self, refused: Refused<'_>) {
         let lock = self.full_name(refused).unwrap_or(refused.lock);
         let refused = Refused { lock, ..refused };
         let is_at_fault = |lock: &str| refused.lock.is_empty() || refused.lock == lock;
@@ -133,7 +133,7 @@ impl Drop for Client {
 
 impl Telemetry {
     /// Records that the gateway has refused a client's request.
-    pub(crate) fn refused_by_fence(&self, who: &Who, refusal: &Refusal, resource: &str) {
+    pub fn refused_by_fence(&self, who: &Who, refusal: &Refusal, resource: &str) {
         let (resource, lock) = match refusal {
             Refusal::Stale {
                 lock, presented, ..

@@ -69,7 +69,7 @@ impl Selection {
     }
 }
 
-pub(crate) fn sort_newest_first(fences: &mut [LockFence]) {
+pub fn sort_newest_first(fences: &mut [LockFence]) {
     fences.sort_by_cached_key(|fence| (Reverse(fence.mark()), fence.lock.clone()));
 }
 

@@ -28,7 +28,7 @@ pub struct Finding {
 
 impl Finding {
     /// The ways forward from a fence that is older than that of release 0.11.0.
-    pub(crate) const UPGRADE: &str = "upgrade through 0.11.0, or stop all gateways, run this \
+    pub const UPGRADE: &str = "upgrade through 0.11.0, or stop all gateways, run this \
         release's `gateway install`, and start the new programs";
 
     /// Builds a problem with its remedy. A problem stops the service unless it is marked

@@ -18,7 +18,7 @@ use crate::telemetry::findings::{Finding, Severity};
 
 /// The findings of the last check of the fence.
 #[derive(Debug)]
-pub(crate) struct FenceHealth {
+pub struct FenceHealth {
     findings: watch::Sender<Vec<Finding>>,
     /// The problems of replicas, which are counted and logged, but stop nothing.
     of_replicas: watch::Sender<Vec<Finding>>,
@@ -46,7 +46,7 @@ impl Default for FenceHealth {
 
 impl FenceHealth {
     /// Returns the reason to refuse all clients, if writes would bypass the fence.
-    pub(crate) fn objection(&self) -> Option<String> {
+    pub fn objection(&self) -> Option<String> {
         objection(&self.findings.borrow())
     }
 
@@ -95,7 +95,7 @@ impl FenceHealth {
     }
 
     /// Subscribes to changes of the findings.
-    pub(crate) fn changes(&self) -> Changes {
+    pub fn changes(&self) -> Changes {
         Changes(self.findings.subscribe())
     }
 
@@ -122,7 +122,7 @@ impl FenceHealth {
     }
 
     /// Records the findings of a check, and logs the new ones.
-    pub(crate) fn update(&self, found: Vec<Finding>, telemetry: &Telemetry) {
+    pub fn update(&self, found: Vec<Finding>, telemetry: &Telemetry) {
         self.count_problems(&found, telemetry);
         let is_open = is_open_for_any(&found);
         telemetry.metrics.fence_open.set(i64::from(is_open));
@@ -159,17 +159,17 @@ impl FenceHealth {
 }
 
 /// A subscription to changes of the fence's health.
-pub(crate) struct Changes(watch::Receiver<Vec<Finding>>);
+pub struct Changes(watch::Receiver<Vec<Finding>>);
 
 impl Changes {
     /// Returns the schemas of the tenants whose fence is open.
-    pub(crate) fn open_tenants(&mut self) -> Vec<String> {
+    pub fn open_tenants(&mut self) -> Vec<String> {
         let findings = self.0.borrow_and_update();
         findings.iter().filter_map(|it| it.tenant.clone()).collect()
     }
 
     /// Whether the findings have changed since they were last read.
-    pub(crate) fn has_changed(&self) -> bool {
+    pub fn has_changed(&self) -> bool {
         self.0.has_changed().unwrap_or(false)
     }
 

@@ -70,7 +70,7 @@ impl Outcome {
     }
 }
 
-pub(crate) struct Metrics {
+pub struct Metrics {
     registry: Registry,
     pub(crate) connections: Gauge,
     /// The most clients that `connections` and the limit on open files allow at once.
@@ -83,7 +83,7 @@ pub(crate) struct Metrics {
     pub(crate) sessions: Gauge,
     admissions: Family<OutcomeLabel, Histogram>,
     /// How often the gateway has terminated stale writers that blocked an admission.
-    pub(crate) evictions: Counter,
+    pub evictions: Counter,
     pub(super) fenced_transactions: Counter,
     pub(super) ended_connections: Counter,
     ended_holders: Family<HolderLabels, Counter>,
@@ -115,12 +115,12 @@ pub(crate) struct Metrics {
     /// Whether writes would bypass the fence.
     pub(crate) fence_open: Gauge,
     /// For an HTTP upstream: whether this is the active gateway.
-    pub(crate) active: Gauge,
+    pub active: Gauge,
     /// For an HTTP upstream: writes with an unknown outcome.
-    pub(crate) doubts: Counter,
+    pub doubts: Counter,
     /// For an HTTP upstream: the number of locks whose newer tokens wait for a write with an
     /// unknown outcome.
-    pub(crate) quarantined: Gauge,
+    pub quarantined: Gauge,
 }
 
 /// Builds a latency histogram with doubling buckets from 0.1 ms to 26 s.

@@ -16,7 +16,7 @@ use crate::net::tasks;
 
 /// A ticket that has become stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Overtaken<'a> {
+pub struct Overtaken<'a> {
     pub(crate) lock: &'a str,
     pub(crate) token: Token,
     pub(crate) newer_token: Option<Token>,
@@ -109,7 +109,7 @@ impl Telemetry {
 
     /// Records the sessions that the fence has ended for a client of this gateway. The report has
     /// one JSON object in each line.
-    pub(crate) fn ended_for_successor(self: &Arc<Telemetry>, report: &str) {
+    pub fn ended_for_successor(self: &Arc<Telemetry>, report: &str) {
         let sessions = report.lines().map(serde_json::from_str::<EndedSession>);
         let records: Vec<_> = sessions.flatten().map(FencedOut::from).collect();
         if records.is_empty() {

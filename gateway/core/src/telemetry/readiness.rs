@@ -14,7 +14,7 @@ use crate::lock_service::Cell;
 use crate::net::draining::Draining;
 
 /// The lock that a probe of the lock service asks about. A gateway needs access to it anyway.
-pub(crate) const PROBED_LOCK: &str = "lockd/gateway/era";
+pub const PROBED_LOCK: &str = "lockd/gateway/era";
 
 /// A gateway with the results of its last probes.
 pub(crate) struct Readiness {

@@ -9,7 +9,7 @@ use tracing::{Level, enabled, trace};
 
 /// A span of work under tickets, which ends on drop.
 #[derive(Debug)]
-pub(crate) struct Work {
+pub struct Work {
     what: &'static str,
     begun: Instant,
     set: TicketSet,
@@ -17,7 +17,7 @@ pub(crate) struct Work {
 
 impl Work {
     /// Begins a span, or returns `None` if there are no tickets or tracing is off.
-    pub(crate) fn begin(what: &'static str, set: &TicketSet) -> Option<Work> {
+    pub fn begin(what: &'static str, set: &TicketSet) -> Option<Work> {
         let is_traced = !set.is_empty() && enabled!(target: SPANS, Level::TRACE);
         is_traced.then(|| Work {
             what,

@@ -8,7 +8,7 @@ use crate::net::tasks::Boxed;
 use crate::net::topology::Primary;
 
 /// The monitoring interface of a gateway of any kind.
-pub(crate) trait Watched: Send + Sync {
+pub trait Watched: Send + Sync {
     /// Returns the gateway's telemetry.
     fn telemetry(&self) -> &Arc<Telemetry>;
 
@@ -40,7 +40,7 @@ pub(crate) trait Watched: Send + Sync {
 }
 
 /// A pending health probe of a server.
-pub(crate) type Looking<'a> = Boxed<'a, Result<(), String>>;
+pub type Looking<'a> = Boxed<'a, Result<(), String>>;
 
 /// A pending listing of a server's fences.
-pub(crate) type Listing<'a> = Boxed<'a, Result<Vec<LockFence>, String>>;
+pub type Listing<'a> = Boxed<'a, Result<Vec<LockFence>, String>>;

@@ -5,14 +5,14 @@ use crate::net::listen::Peer;
 
 /// A client's identity, as far as its protocol reveals it. The names that it gives may be false.
 #[derive(Clone, Debug)]
-pub(crate) struct Who {
-    pub(crate) peer: Peer,
-    pub(crate) user: String,
+pub struct Who {
+    pub peer: Peer,
+    pub user: String,
     pub(crate) application: String,
 }
 
 impl Who {
-    pub(crate) fn new(peer: Peer, user: &[u8], application: &[u8]) -> Who {
+    pub fn new(peer: Peer, user: &[u8], application: &[u8]) -> Who {
         Who {
             peer,
             user: shortened(user),

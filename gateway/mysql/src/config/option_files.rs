@@ -22,7 +22,7 @@ const GROUPS: [&str; 5] = [
 const INCLUDE_DEPTH_MAX: usize = 10;
 
 /// Returns the password that `mariadb` or `mysql` would use without one in its arguments.
-pub(crate) fn password() -> Option<String> {
+pub fn password() -> Option<String> {
     password_with_source().map(|(password, _)| password)
 }
 

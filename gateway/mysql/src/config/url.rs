@@ -13,15 +13,15 @@ const FORM: &str = "write mysql://user:password@host:port/database";
 
 /// A parsed server URL.
 #[derive(Debug)]
-pub(crate) struct MysqlUrl {
+pub struct MysqlUrl {
     /// All connection options except TLS.
-    pub(crate) driver_config: Opts,
+    pub driver_config: Opts,
     /// The URL's comma-separated hosts, if it has several. `login` contains only the first.
-    pub(crate) hosts: Option<String>,
+    pub hosts: Option<String>,
     /// The TLS mode that `require_ssl`, `verify_ca` and `verify_identity` select.
     pub(crate) tls: UpstreamTls,
     /// The mode that the URL asks for if verification is the default, as for a remote server.
-    pub(super) stated_tls: Option<UpstreamTls>,
+    pub stated_tls: Option<UpstreamTls>,
     /// The system's certificate authorities, if the server is verified.
     pub(crate) ca: Option<PathBuf>,
     /// Whether the URL has a password, which may be empty: `root:@host`.
@@ -30,9 +30,9 @@ pub(crate) struct MysqlUrl {
 
 impl MysqlUrl {
     /// The characters at which the driver may end the credentials.
-    pub(crate) const RESERVED: [char; 4] = ['@', '/', '?', '#'];
+    pub const RESERVED: [char; 4] = ['@', '/', '?', '#'];
 
-    pub(crate) fn parse(url: &str) -> Result<MysqlUrl, String> {
+    pub fn parse(url: &str) -> Result<MysqlUrl, String> {
         let parts = Url::split(url).ok_or(FORM)?;
         refuse_unencoded(&parts, &MysqlUrl::RESERVED)?;
         let driver_config = Opts::from_url(&for_driver(&parts)).map_err(|error| match error {
@@ -69,7 +69,7 @@ impl MysqlUrl {
     }
 
     /// Returns the password that the server's own client would use, unless the URL has one.
-    pub(crate) fn inherited_password(&self) -> Option<(String, Sources)> {
+    pub fn inherited_password(&self) -> Option<(String, Sources)> {
         match self.has_password {
             true => None,
             false => option_files::password_with_source(),

@@ -59,7 +59,7 @@ pub(crate) struct Thread {
 
 /// A client's database connection that asks for admission.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Applicant {
+pub struct Applicant {
     pub(crate) thread: Thread,
     pub(crate) purpose: Purpose,
 }

@@ -1,6 +1,7 @@
 //! Identifies a MariaDB session by its thread in the server, and admits that thread to the fence.
 //! Relays nothing.
 
+use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,6 +12,7 @@ use gateway_core::limits::DRAIN_LOCK_TIMEOUT;
 use gateway_core::net::stream::Stream;
 use gateway_core::net::tasks;
 use gateway_core::net::upstream::CallError;
+use gateway_core::telemetry::Client;
 use lockd_fence::refusal::Refusal;
 use lockd_fence::set::TicketSet;
 use lockd_protocol::types::LockName;
@@ -34,7 +36,21 @@ const BINDING: i64 = 2;
 const RETAINS: i64 = 4;
 
 /// The fencing state of a client's session in front of MariaDB or MySQL.
-pub(crate) type Session = session::Session<Writer>;
+pub(crate) struct Session(session::Session<Writer>);
+
+impl Deref for Session {
+    type Target = session::Session<Writer>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Session {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
 
 /// A session's connection to the server, and the state of its tickets in the fence.
 pub(crate) struct Writer {
@@ -241,6 +257,18 @@ impl FencedLogin for Writer {
 }
 
 impl Session {
+    pub(crate) fn new(gateway: Arc<Gateway>, writer: Writer, client: Client) -> Session {
+        Session(session::Session::new(gateway, writer, client))
+    }
+
+    pub(crate) async fn make_room(self, name: &UserName, tickets: Option<&str>) -> bool {
+        self.0.make_room(name, tickets).await
+    }
+
+    pub(crate) fn end(self) {
+        self.0.end();
+    }
+
     /// Whether the fence may hold tickets for this session.
     pub(crate) fn carries(&self) -> bool {
         self.writer.carries
@@ -272,6 +300,7 @@ impl Session {
     pub(crate) fn keep(&mut self) -> bool {
         let registration = self.writer.registration;
         let Some(binding) = self
+            .0
             .writer
             .binding
             .as_ref()
@@ -281,7 +310,7 @@ impl Session {
         };
         binding
             .watch
-            .keep(std::mem::take(&mut self.set), registration);
+            .keep(std::mem::take(&mut self.0.set), registration);
         self.carries_nothing();
         true
     }
@@ -367,7 +396,7 @@ impl Session {
         if purpose == Purpose::Add && !self.set.tickets().iter().all(is_kept) {
             return Err(messages::AFTER_WRITE);
         }
-        self.writer.admit(&self.gateway, &set, purpose).await?;
+        self.0.writer.admit(&self.0.gateway, &set, purpose).await?;
         let earlier = self.now_carries(text, locks, set);
         self.note_local(&earlier);
         Ok(())
@@ -441,9 +470,9 @@ impl Session {
         server: &mut Stream,
         dialect: Dialect,
     ) -> Result<Identity, Unwelcome> {
-        let Session {
+        let session::Session {
             gateway, writer, ..
-        } = self;
+        } = &mut self.0;
         let connection = u64::from(writer.connection);
         let identity = match writer.registration {
             REGISTRATION_BASE => gateway.admin.identify_newcomer(connection).await,

@@ -19,10 +19,10 @@ const IN_USE: [u16; 2] = [1205, 1213];
 
 /// The error codes for a missing privilege: on a database, a table, a column or a routine, or a
 /// global one like SUPER. A refused global `GRANT` gets 1045, the code of a wrong password.
-pub(crate) const DENIED: [u16; 7] = [1044, 1045, 1142, 1143, 1227, 1370, BINLOG_NEEDS_SUPER];
+pub const DENIED: [u16; 7] = [1044, 1045, 1142, 1143, 1227, 1370, BINLOG_NEEDS_SUPER];
 
 /// The error codes for a routine that needs `log_bin_trust_function_creators`.
-pub(crate) const UNTRUSTED_CREATOR: [u16; 2] = [1418, BINLOG_NEEDS_SUPER];
+pub const UNTRUSTED_CREATOR: [u16; 2] = [1418, BINLOG_NEEDS_SUPER];
 
 /// The error code for creating a function or a trigger without SUPER while the binary log is on.
 const BINLOG_NEEDS_SUPER: u16 = 1419;
@@ -258,10 +258,7 @@ fn parse(admin_url: Option<&str>) -> Result<Option<MysqlUrl>, InstallError> {
 }
 
 /// Returns the settings with which the URL's account logs in at the primary.
-pub(crate) async fn account(
-    config: &MysqlConfig,
-    url: &MysqlUrl,
-) -> Result<MysqlConfig, InstallError> {
+pub async fn account(config: &MysqlConfig, url: &MysqlUrl) -> Result<MysqlConfig, InstallError> {
     let (account, conn) = connect_by_url(config, url).await?;
     connection::disconnect(conn).await;
     Ok(account)

@@ -77,7 +77,7 @@ fn revocation(rights: &str, scope: &str, grantee: &str) -> String {
 }
 
 /// Describes the version of the fence that this gateway installs.
-pub(crate) fn fence_version() -> String {
+pub fn fence_version() -> String {
     format!("version {VERSION}, revision {REVISION}")
 }
 

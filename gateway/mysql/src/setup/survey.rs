@@ -47,7 +47,7 @@ const IS_UNTRUSTED: &str = "select @@log_bin and not @@log_bin_trust_function_cr
 
 /// Returns a note if the server may have readers of its binary log, whose settings it does not
 /// know. Only a failed login is an error.
-pub(crate) async fn before_install(
+pub async fn before_install(
     config: &MysqlConfig,
     admin_url: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
@@ -77,7 +77,7 @@ pub(crate) async fn before_install(
 
 /// Returns whether the server has a fence whose gateways ignore the record of a replica. The
 /// revision decides, because a downgrade leaves that record in place.
-pub(crate) async fn ignores_replicas(
+pub async fn ignores_replicas(
     config: &MysqlConfig,
     admin_url: Option<&str>,
 ) -> Result<bool, InstallError> {
@@ -94,10 +94,7 @@ pub(crate) async fn ignores_replicas(
 }
 
 /// Reads the state of the fence, after any installation in progress.
-pub(crate) async fn installed(
-    config: &MysqlConfig,
-    admin_url: &str,
-) -> Result<Installed, InstallError> {
+pub async fn installed(config: &MysqlConfig, admin_url: &str) -> Result<Installed, InstallError> {
     let mut admin = connect(config, admin_url).await?;
     preflight::require_primary(&mut admin).await?;
     admin.take_turn().await?;
@@ -125,7 +122,7 @@ pub(crate) async fn installed(
 }
 
 /// Returns the number of connections that the server allows.
-pub(crate) async fn connection_limit(
+pub async fn connection_limit(
     config: &MysqlConfig,
     admin_url: &str,
 ) -> Result<usize, InstallError> {
@@ -136,7 +133,7 @@ pub(crate) async fn connection_limit(
 }
 
 /// Returns the reason why jobs cannot use this user, if there is one.
-pub(crate) async fn job_user(
+pub async fn job_user(
     config: &MysqlConfig,
     admin_url: &str,
     user: &str,
@@ -156,10 +153,7 @@ pub(crate) async fn job_user(
 }
 
 /// Returns whether the installation needs `log_bin_trust_function_creators` to be turned on.
-pub(crate) async fn needs_trust(
-    config: &MysqlConfig,
-    admin_url: &str,
-) -> Result<bool, InstallError> {
+pub async fn needs_trust(config: &MysqlConfig, admin_url: &str) -> Result<bool, InstallError> {
     let mut admin = connect(config, admin_url).await?;
     let grants: Vec<String> = admin.rows("show grants", ()).await?;
     let is_untrusted: Vec<bool> = admin.rows(IS_UNTRUSTED, ()).await?;
@@ -169,7 +163,7 @@ pub(crate) async fn needs_trust(
 
 /// Returns the statement that grants the administrator's missing rights, which the server's errors
 /// rarely name. An installation does not insist on them, because other sets can be sufficient too.
-pub(crate) async fn missing_rights(
+pub async fn missing_rights(
     config: &MysqlConfig,
     admin_url: &str,
 ) -> Result<Option<String>, InstallError> {
@@ -211,13 +205,13 @@ fn has(grants: &[String], right: &str) -> bool {
 
 /// The encryption that a job needs on its connection to the gateway. MySQL's default login takes a
 /// password that is not in its cache only if both sides of the gateway are encrypted, or neither.
-pub(crate) enum JobTls {
+pub enum JobTls {
     Optional,
     Required,
     Unavailable,
 }
 
-pub(crate) async fn job_tls(config: &MysqlConfig, admin_url: &str) -> Result<JobTls, InstallError> {
+pub async fn job_tls(config: &MysqlConfig, admin_url: &str) -> Result<JobTls, InstallError> {
     let mut primary = Administrator::locate(config, Some(admin_url)).await?;
     let admin = Administrator::connect(&primary, Some(admin_url)).await?;
     let is_mariadb = admin.is_mariadb;

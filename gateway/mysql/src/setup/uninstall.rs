@@ -133,7 +133,7 @@ async fn remove_account(
 }
 
 /// Describes the gateways that are connected to the server.
-pub(crate) async fn gateways(
+pub async fn gateways(
     config: &MysqlConfig,
     admin_url: Option<&str>,
 ) -> Result<Vec<String>, InstallError> {

@@ -4,7 +4,7 @@
 use super::packet::Fields;
 
 /// Returns a query's text, or `None` if its attributes are malformed or truncated.
-pub(crate) fn text_behind(body: &[u8]) -> Option<&[u8]> {
+pub fn text_behind(body: &[u8]) -> Option<&[u8]> {
     let mut rest = Fields(body);
     let count = usize::try_from(rest.number()?).ok()?;
     // Skip the number of parameter sets, which is always one.

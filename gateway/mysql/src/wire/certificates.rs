@@ -20,7 +20,7 @@ const NATIVE: &[u8] = b"mysql_native_password";
 const CACHING: &[u8] = b"caching_sha2_password";
 
 /// Returns the certificates of a target with TLS, even if it refuses the login.
-pub(crate) async fn presented(
+pub async fn presented(
     target: &Target,
     user: &str,
     password: &str,

@@ -14,34 +14,34 @@ use super::statement::{self, Effect, Verdict, effects, judge};
 use crate::limits::{MYSQL_PREPARED_MAX, MYSQL_PREPARED_SPARE};
 
 // The codes of the commands, named as in the protocol's `COM_` constants.
-pub(crate) const QUIT: u8 = 0x01;
+pub const QUIT: u8 = 0x01;
 pub(crate) const INIT_DB: u8 = 0x02;
-pub(crate) const QUERY: u8 = 0x03;
+pub const QUERY: u8 = 0x03;
 const FIELD_LIST: u8 = 0x04;
 const STATISTICS: u8 = 0x09;
-pub(crate) const PING: u8 = 0x0e;
+pub const PING: u8 = 0x0e;
 pub(crate) const CHANGE_USER: u8 = 0x11;
-pub(crate) const PREPARE: u8 = 0x16;
-pub(crate) const EXECUTE: u8 = 0x17;
+pub const PREPARE: u8 = 0x16;
+pub const EXECUTE: u8 = 0x17;
 const SEND_LONG_DATA: u8 = 0x18;
-pub(crate) const CLOSE: u8 = 0x19;
+pub const CLOSE: u8 = 0x19;
 const RESET_STATEMENT: u8 = 0x1a;
 const FETCH: u8 = 0x1c;
 const RESET_CONNECTION: u8 = 0x1f;
-pub(crate) const BULK_EXECUTE: u8 = 0xfa;
+pub const BULK_EXECUTE: u8 = 0xfa;
 /// The commands that start replication, or copy the server's data.
 const REPLICATION: [u8; 5] = [0x12, 0x13, 0x15, 0x1e, 0x20];
 
 /// The statement ID with which MariaDB clients refer to the last prepared statement, so that they
 /// can pipeline commands before they know its real ID.
-pub(crate) const LAST_PREPARED: [u8; 4] = [0xff; 4];
+pub const LAST_PREPARED: [u8; 4] = [0xff; 4];
 
 /// The flags with which an execution asks for a cursor.
 const CURSOR_TYPES: u8 = 0x07;
 
 /// The inspected part of a client's command.
 #[derive(Clone, Copy)]
-pub(crate) struct Command<'a> {
+pub struct Command<'a> {
     payload: &'a [u8],
     /// Whether the payload is the whole command.
     is_whole: bool,
@@ -50,14 +50,14 @@ pub(crate) struct Command<'a> {
 
 /// A command whose answer the gateway holds back until it has updated the session's tickets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Special {
+pub enum Special {
     Present(String),
     Reset,
     ChangeUser(UserName),
 }
 
 /// The treatment that a command's form calls for, whatever the session's state.
-pub(crate) enum Look {
+pub enum Look {
     /// The server does not answer the command.
     Silent,
     Answered(Response, Option<Special>),
@@ -66,7 +66,7 @@ pub(crate) enum Look {
 
 impl<'a> Command<'a> {
     /// Reads the command at the beginning of `bytes`, once enough of it has arrived.
-    pub(crate) fn read(header: Header, bytes: &'a [u8], dialect: Dialect) -> Option<Command<'a>> {
+    pub fn read(header: Header, bytes: &'a [u8], dialect: Dialect) -> Option<Command<'a>> {
         let most = match bytes.get(HEADER_BYTES) {
             Some(&(PREPARE | CHANGE_USER | INIT_DB | QUERY)) => STATEMENT_LOOK_BYTES,
             // The code, a statement's ID, and the flags of an execution.
@@ -113,7 +113,7 @@ impl<'a> Command<'a> {
     }
 
     /// Classifies the command. `has_escapes` is false under `NO_BACKSLASH_ESCAPES`.
-    pub(crate) fn look(self, has_escapes: bool) -> Look {
+    pub fn look(self, has_escapes: bool) -> Look {
         let (response, special) = match self.payload {
             [QUIT | SEND_LONG_DATA | CLOSE, ..] => return Look::Silent,
             [code, ..] if REPLICATION.contains(code) => return Look::Refuse(Refused::Replication),
@@ -175,7 +175,7 @@ impl<'a> Command<'a> {
 }
 
 /// Builds the payload of a query.
-pub(crate) fn query(sql: &str, dialect: Dialect) -> Vec<u8> {
+pub fn query(sql: &str, dialect: Dialect) -> Vec<u8> {
     // If the protocol has query attributes, announce zero attributes in one parameter set.
     let head: &[u8] = match dialect.query_attributes {
         true => &[QUERY, 0, 1],

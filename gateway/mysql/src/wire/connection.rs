@@ -36,16 +36,16 @@ const UNKNOWN_ACCOUNT: [u16; 4] = [ACCESS_DENIED, 1130, 1524, 1698];
 pub(crate) const ACCESS_DENIED: u16 = 1045;
 
 /// The error code for a login without TLS under `require_secure_transport`.
-pub(crate) const INSECURE_TRANSPORT: u16 = 3159;
+pub const INSECURE_TRANSPORT: u16 = 3159;
 
 /// The settings of one login.
-pub(crate) struct DriverConfig {
+pub struct DriverConfig {
     opts: OptsBuilder,
     target: Result<Target, TlsError>,
 }
 
 /// Builds the login settings of the gateway's own account, with its current certificates.
-pub(crate) fn driver_config(config: &MysqlConfig) -> DriverConfig {
+pub fn driver_config(config: &MysqlConfig) -> DriverConfig {
     let tls = match config.host.starts_with('/') {
         true => UpstreamTls::Disable,
         false => config.tls,
@@ -75,7 +75,7 @@ pub(crate) fn driver_config(config: &MysqlConfig) -> DriverConfig {
     DriverConfig { opts, target }
 }
 
-pub(crate) async fn connect(config: DriverConfig) -> Result<Conn, CallError> {
+pub async fn connect(config: DriverConfig) -> Result<Conn, CallError> {
     let (opts, target) = (Opts::from(config.opts.clone()), config.target?);
     let address = format!("{}:{}", opts.ip_or_hostname(), opts.tcp_port());
     let hint = opts.user().and_then(machine_role::refusal_hint);
@@ -125,7 +125,7 @@ pub(crate) async fn cut(conn: Conn) {
 }
 
 /// Closes a connection gracefully.
-pub(crate) async fn disconnect(conn: Conn) {
+pub async fn disconnect(conn: Conn) {
     if let Err(error) = tunnel::disconnect(conn).await {
         tracing::debug!(
             %error,
@@ -248,7 +248,7 @@ fn count(bytes: &mut usize, more: usize) -> Result<(), Error> {
 }
 
 /// Reads one column of a row.
-pub(crate) fn field<T: FromValue>(row: &Row, at: usize) -> Result<T, CallError> {
+pub fn field<T: FromValue>(row: &Row, at: usize) -> Result<T, CallError> {
     match row.get_opt::<T, usize>(at) {
         Some(Ok(value)) => Ok(value),
         _ => {

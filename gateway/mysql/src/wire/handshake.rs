@@ -33,11 +33,11 @@ const EXTENDED_CACHE_METADATA: u32 = 1 << 4;
 const NOT_RELAYED: u32 = COMPRESS | ZSTD | OPTIONAL_METADATA;
 
 /// Length of a request for TLS, which is a prefix of the client's handshake response.
-pub(crate) const SSL_REQUEST_BYTES: usize = 32;
+pub const SSL_REQUEST_BYTES: usize = 32;
 
 /// A handshake that is malformed or unsupported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub enum Malformed {
     #[error(
         "the server's greeting cannot be understood; check that [mysql] names a MariaDB or MySQL \
          server"
@@ -55,7 +55,7 @@ pub(crate) enum Malformed {
 }
 
 #[derive(Debug)]
-pub(crate) struct Greeting {
+pub struct Greeting {
     payload: Vec<u8>,
     /// Offsets of the capability bits in the server's greeting: the low half, the high half, and
     /// MariaDB's extended ones.
@@ -73,7 +73,7 @@ pub(crate) struct Greeting {
 pub(super) const SCRAMBLE_BYTES: usize = 20;
 
 impl Greeting {
-    pub(crate) fn parse(payload: &[u8]) -> Result<Greeting, Malformed> {
+    pub fn parse(payload: &[u8]) -> Result<Greeting, Malformed> {
         let at = |rest: &Fields<'_>| payload.len() - rest.0.len();
         let read = || {
             let mut rest = Fields(payload);
@@ -151,7 +151,7 @@ impl Greeting {
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub struct Answer {
     payload: Vec<u8>,
     pub(crate) user: Vec<u8>,
     /// The default schema that the client asks for, or an empty name.
@@ -159,15 +159,15 @@ pub(crate) struct Answer {
     /// The client's `program_name` attribute.
     pub(crate) application: Vec<u8>,
     /// The unparsed tickets in the client's connection attribute.
-    pub(crate) tickets: Option<String>,
+    pub tickets: Option<String>,
     /// Whether the client uses MariaDB's library rather than MySQL's.
     pub(crate) by_mariadb: bool,
     /// How the server's answers will be framed.
-    pub(crate) dialect: Dialect,
+    pub dialect: Dialect,
 }
 
 /// Whether this packet is a request for TLS rather than the full handshake response.
-pub(crate) fn is_ssl_request(payload: &[u8]) -> bool {
+pub fn is_ssl_request(payload: &[u8]) -> bool {
     let capabilities = Fields(payload).u32().unwrap_or(0);
     payload.len() == SSL_REQUEST_BYTES && capabilities & SSL != 0
 }
@@ -196,7 +196,7 @@ pub(super) fn own_answer(user: &str, method: &[u8], proof: &[u8]) -> Vec<u8> {
 }
 
 impl Answer {
-    pub(crate) fn parse(payload: &[u8], greeting: &Greeting) -> Result<Answer, Malformed> {
+    pub fn parse(payload: &[u8], greeting: &Greeting) -> Result<Answer, Malformed> {
         let mut rest = Fields(payload);
         let capabilities = rest.u32().ok_or(Malformed::Answer)?;
         if capabilities & PROTOCOL_41 == 0 {

@@ -19,14 +19,13 @@ const PASSWORD_EXPIRED: u16 = 1862;
 
 // `gateway verify` of any release recognises these two refusals by their texts, because other
 // causes have the same codes.
-pub(crate) const TLS_REQUIRED: &str =
-    "this gateway takes encrypted connections only; connect with TLS";
-pub(crate) const CLIENT_UNSAFE: &str = "the server takes this account's password over a protected \
+pub const TLS_REQUIRED: &str = "this gateway takes encrypted connections only; connect with TLS";
+pub const CLIENT_UNSAFE: &str = "the server takes this account's password over a protected \
     connection only (caching_sha2_password): connect to the gateway with TLS";
 
 /// Why the gateway refuses a command instead of forwarding it to the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
+pub enum Refused {
     /// The command presents a ticket in an unsupported form.
     Misplaced,
     /// The command presents a ticket for the session. The gateway then closes the connection, so

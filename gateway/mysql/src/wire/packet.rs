@@ -2,47 +2,47 @@
 //! variable-length integers in them. No I/O.
 
 /// Length in bytes of the header in front of each packet's payload.
-pub(crate) const HEADER_BYTES: usize = 4;
+pub const HEADER_BYTES: usize = 4;
 
 /// A packet with a payload of this length is continued by the next one.
 pub(crate) const PAYLOAD_MAX: usize = 0xff_ff_ff;
 
 /// First byte of an OK packet.
-pub(crate) const OK: u8 = 0x00;
+pub const OK: u8 = 0x00;
 /// First byte of an error packet.
 pub(crate) const ERR: u8 = 0xff;
 /// First byte of the packet that ends columns or rows, or switches the authentication method.
 pub(crate) const EOF: u8 = 0xfe;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
+pub struct Header {
     /// Length of the packet's payload in bytes.
-    pub(crate) payload: usize,
+    pub payload: usize,
     /// The packet's sequence number within its command and answer, modulo 256.
-    pub(crate) sequence: u8,
+    pub sequence: u8,
 }
 
 impl Header {
     /// Returns the packet's length, including its header.
-    pub(crate) fn total(self) -> usize {
+    pub fn total(self) -> usize {
         HEADER_BYTES + self.payload
     }
 
     /// Whether the next packet continues this one.
-    pub(crate) fn is_continued(self) -> bool {
+    pub fn is_continued(self) -> bool {
         self.payload == PAYLOAD_MAX
     }
 }
 
 /// Reads the header at the beginning of `bytes`, if it is complete.
-pub(crate) fn header(bytes: &[u8]) -> Option<Header> {
+pub fn header(bytes: &[u8]) -> Option<Header> {
     let [a, b, c, sequence] = *bytes.first_chunk::<HEADER_BYTES>()?;
     let payload = usize::from(a) | usize::from(b) << 8 | usize::from(c) << 16;
     Some(Header { payload, sequence })
 }
 
-/// Builds a packet. The payload must be shorter than [`PAYLOAD_MAX`], as the gateway's own are.
-pub(crate) fn packet(sequence: u8, payload: &[u8]) -> Vec<u8> {
+/// Builds a packet. The payload must be shorter than `PAYLOAD_MAX`, as the gateway's own are.
+pub fn packet(sequence: u8, payload: &[u8]) -> Vec<u8> {
     let [a, b, c, ..] = payload.len().to_le_bytes();
     let mut bytes = vec![a, b, c, sequence];
     bytes.extend_from_slice(payload);
@@ -78,7 +78,7 @@ pub(crate) fn with_affected_rows(ok: &[u8], rows: usize) -> Vec<u8> {
 
 /// A cursor that reads the fields of a packet in order.
 #[derive(Clone, Copy)]
-pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
+pub struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
     pub(crate) fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
@@ -91,7 +91,7 @@ impl<'a> Fields<'a> {
         self.bytes(1)?.first().copied()
     }
 
-    pub(crate) fn u16(&mut self) -> Option<u16> {
+    pub fn u16(&mut self) -> Option<u16> {
         Some(u16::from_le_bytes(*self.bytes(2)?.first_chunk()?))
     }
 
@@ -100,7 +100,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Reads a length-encoded integer.
-    pub(crate) fn number(&mut self) -> Option<u64> {
+    pub fn number(&mut self) -> Option<u64> {
         let wide = |bytes: &[u8]| {
             let folded = bytes.iter().rev().fold(0, |n, b| n << 8 | u64::from(*b));
             Some(folded)
@@ -115,13 +115,13 @@ impl<'a> Fields<'a> {
     }
 
     /// Reads a length-encoded string.
-    pub(crate) fn counted(&mut self) -> Option<&'a [u8]> {
+    pub fn counted(&mut self) -> Option<&'a [u8]> {
         let count = self.number()?;
         self.bytes(usize::try_from(count).ok()?)
     }
 
     /// Reads a NUL-terminated string.
-    pub(crate) fn text(&mut self) -> Option<&'a [u8]> {
+    pub fn text(&mut self) -> Option<&'a [u8]> {
         let end = self.0.iter().position(|&b| b == 0)?;
         let text = self.bytes(end)?;
         self.bytes(1)?;

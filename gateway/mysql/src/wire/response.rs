@@ -7,10 +7,10 @@ use super::packet::{EOF, ERR, Fields, HEADER_BYTES, Header, OK};
 pub(crate) const LOOK_BYTES: usize = 32;
 
 /// The server status flag that says that a transaction is open.
-pub(crate) const IN_TRANSACTION: u16 = 0x0001;
+pub const IN_TRANSACTION: u16 = 0x0001;
 pub(crate) const IN_READ_ONLY_TRANSACTION: u16 = 0x2000;
-pub(crate) const AUTOCOMMIT: u16 = 0x0002;
-pub(crate) const NO_BACKSLASH_ESCAPES: u16 = 0x0200;
+pub const AUTOCOMMIT: u16 = 0x0002;
+pub const NO_BACKSLASH_ESCAPES: u16 = 0x0200;
 const ANSI_QUOTES: u16 = 0x8000;
 /// The status flags that mirror settings.
 pub(crate) const SETTINGS: u16 = AUTOCOMMIT | NO_BACKSLASH_ESCAPES | ANSI_QUOTES;
@@ -26,7 +26,7 @@ pub(crate) const KNOWN_PASSWORD: [u8; 2] = [1, 3];
 
 /// The session's capabilities that affect the framing of packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Dialect {
+pub struct Dialect {
     /// Whether rows end with an OK packet instead of EOF, and column descriptions have no
     /// terminator.
     pub(crate) no_eof: bool,
@@ -34,12 +34,12 @@ pub(crate) struct Dialect {
     /// are sent.
     pub(crate) may_omit_columns: bool,
     /// Whether a query packet has attributes in front of its text.
-    pub(crate) query_attributes: bool,
+    pub query_attributes: bool,
 }
 
 /// The part of the server's answer that is expected next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Response {
+pub enum Response {
     /// The server's next packet is OK, an error, the start of a result set, or a request for a
     /// file.
     Result,
@@ -61,7 +61,7 @@ pub(crate) enum Response {
 
 /// Whether a packet continues or ends the server's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub enum Taken {
     /// More packets of the server's answer follow.
     More,
     /// One result ended with this status, and another follows.
@@ -79,11 +79,11 @@ pub(crate) enum Taken {
 /// A packet that violates the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the server's answer cannot be understood ({0})")]
-pub(crate) struct Violation(pub(crate) &'static str);
+pub struct Violation(pub(crate) &'static str);
 
 impl Response {
-    /// Consumes the next packet, given its header and its payload or at least [`LOOK_BYTES`] of it.
-    pub(crate) fn take(
+    /// Consumes the next packet, given its header and its payload or at least `LOOK_BYTES` of it.
+    pub fn take(
         &mut self,
         header: Header,
         payload: &[u8],
@@ -245,7 +245,7 @@ pub(crate) fn report_transaction(packet: &mut [u8]) {
 }
 
 /// Returns the code of an error packet.
-pub(crate) fn error_code(payload: &[u8]) -> Option<u16> {
+pub fn error_code(payload: &[u8]) -> Option<u16> {
     Fields(payload.strip_prefix(&[ERR])?).u16()
 }
 

@@ -2,13 +2,13 @@
 //! through. `effects` reads what it does to the transaction, and `read_lock` what it does to the
 //! global read lock.
 
-pub(crate) use self::effects::{Effect, Isolation, effects};
+pub use self::effects::{Effect, Isolation, effects};
 pub(crate) use self::read_lock::ReadLock;
 use self::scanner::{QUOTES, Scanner, has_code_in_comment, is_one_of};
 
-mod effects;
+pub mod effects;
 mod read_lock;
-pub(crate) mod scanner;
+pub mod scanner;
 #[cfg(test)]
 mod tests;
 

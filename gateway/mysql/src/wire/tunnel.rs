@@ -29,7 +29,7 @@ use super::response::KNOWN_PASSWORD;
 static OPEN: LazyLock<watch::Sender<BTreeSet<String>>> = LazyLock::new(Default::default);
 
 /// Logs in, through a tunnel if the target has TLS. The options must have no TLS of their own.
-pub(crate) async fn connect(opts: OptsBuilder, target: &Target) -> Result<Conn, Error> {
+pub async fn connect(opts: OptsBuilder, target: &Target) -> Result<Conn, Error> {
     if !target.wants_tls() {
         return Conn::new(opts).await;
     }

@@ -13,7 +13,7 @@ use gateway_core::config::{Endpoint, TlsFiles};
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
-pub(crate) use self::parameters::Parameters;
+pub use self::parameters::Parameters;
 
 pub(super) const PORT_DEFAULT: u16 = 5432;
 
@@ -22,18 +22,18 @@ const FORM: &str = "write postgres://user:password@host:port/database";
 
 /// A parsed server URL.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PostgresUrl {
-    pub(crate) servers: Vec<Endpoint>,
+pub struct PostgresUrl {
+    pub servers: Vec<Endpoint>,
     /// The URL's first port, for hosts that are named elsewhere.
     pub(crate) port: Option<u16>,
     /// The options of the login itself.
-    pub(crate) driver_config: Config,
+    pub driver_config: Config,
     /// The URL's `sslmode`, if it has one.
-    pub(crate) tls: Option<UpstreamTls>,
+    pub tls: Option<UpstreamTls>,
     /// The file of certificate authorities, from the URL's `sslrootcert` parameter.
-    pub(crate) ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
     /// The client certificate and its key, from the URL's `sslcert` and `sslkey` parameters.
-    pub(crate) identity: Option<TlsFiles>,
+    pub identity: Option<TlsFiles>,
     /// Whether the URL's `@` could also be part of a parameter's value.
     pub(super) is_ambiguous: bool,
 }
@@ -47,7 +47,7 @@ impl PostgresUrl {
         "this sslmode needs the server's authorities: add sslrootcert=FILE or sslrootcert=system";
 
     /// Parses the URL of a configuration file.
-    pub(crate) fn parse(url: &str) -> Result<PostgresUrl, String> {
+    pub fn parse(url: &str) -> Result<PostgresUrl, String> {
         let parameters = Parameters::parse(url)?;
         if parameters.get("passfile").is_some() {
             return Err("passfile is not supported here: remove it, and set password_file".into());
@@ -58,7 +58,7 @@ impl PostgresUrl {
         }
     }
 
-    pub(super) fn of(parameters: &Parameters) -> Result<PostgresUrl, String> {
+    pub fn of(parameters: &Parameters) -> Result<PostgresUrl, String> {
         for (name, value) in parameters.all() {
             require_supported(name, value, parameters.has_public_names)?;
         }

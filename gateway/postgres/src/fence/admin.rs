@@ -39,7 +39,7 @@ use tokio_postgres::{Client, Row};
 use self::batches::Batches;
 pub(crate) use self::calls::Call;
 use self::links::{Link, Links, forsake, is_busy};
-pub(crate) use self::values::{columns, get, lacks_password, server_error, signed};
+pub use self::values::{columns, get, lacks_password, server_error, signed};
 use self::values::{ends_connection, mark};
 use super::incarnation::{Backend, Incarnation};
 use super::remembered::RememberedPasses;

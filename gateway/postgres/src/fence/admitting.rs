@@ -25,60 +25,62 @@ use super::incarnation::Incarnation;
 use super::replacement::REPLACED;
 use super::roster::Handle;
 use crate::Gateway;
+use crate::fence::replacement;
 use crate::limits::EVICT_WAIT;
 
-impl Gateway {
-    /// Admits tickets on `server`, and returns their passes: `{pass,..}`, and then ` token:lock`
-    /// for each ticket, with the lock in hexadecimal.
-    pub(crate) async fn obtain_passes(
-        self: &Arc<Gateway>,
-        server: Option<Incarnation>,
-        set: &TicketSet,
-    ) -> Result<String, Refusal> {
-        let admitting = Admitting {
-            server,
-            batch: Some(self),
-            ..Admitting::new(&self.admin, set)
-        };
-        let passes = self.admit(&admitting, (), set, 0).await?;
-        self.end_lost_connections(server).await?;
-        Ok(passes)
-    }
+/// Admits tickets on `server`, and returns their passes: `{pass,..}`, and then ` token:lock`
+/// for each ticket, with the lock in hexadecimal.
+pub(crate) async fn obtain_passes(
+    gateway: &Arc<Gateway>,
+    server: Option<Incarnation>,
+    set: &TicketSet,
+) -> Result<String, Refusal> {
+    let admitting = Admitting {
+        server,
+        batch: Some(gateway),
+        ..Admitting::new(&gateway.admin, set)
+    };
+    let passes = gateway.admit(&admitting, (), set, 0).await?;
+    replacement::end_lost_connections(gateway, server).await?;
+    Ok(passes)
+}
 
-    /// Admits tickets, and registers a session's backend under them. `fenced` is the session's
-    /// handle if the tickets fence its whole connection.
-    pub(crate) async fn register_backend(
-        self: &Arc<Gateway>,
-        registration: Registration,
-        handle: &Arc<Handle>,
-        set: &TicketSet,
-    ) -> Result<(), Refusal> {
-        let admitting = Admitting {
-            link: registration.backend.pid,
-            server: Some(registration.backend.server),
-            session: Some(registration),
-            batch: Some(self),
-            ..Admitting::new(&self.admin, set)
-        };
-        let (backend, asked_in) = (registration.backend, self.admin.roster().generation());
-        self.admit(&admitting, (), set, registration.number).await?;
-        self.admin
-            .roster()
-            .enter(backend, Arc::clone(handle), asked_in);
-        tokio::select! {
-            biased;
-            // A session must not wait for the end of its own backend.
-            () = handle.lost() => Err(Refusal::Unavailable(REPLACED.into())),
-            ended = self.end_lost_connections(Some(backend.server)) => ended,
-        }
+/// Admits tickets, and registers a session's backend under them. `fenced` is the session's
+/// handle if the tickets fence its whole connection.
+pub(crate) async fn register_backend(
+    gateway: &Arc<Gateway>,
+    registration: Registration,
+    handle: &Arc<Handle>,
+    set: &TicketSet,
+) -> Result<(), Refusal> {
+    let admitting = Admitting {
+        link: registration.backend.pid,
+        server: Some(registration.backend.server),
+        session: Some(registration),
+        batch: Some(gateway),
+        ..Admitting::new(&gateway.admin, set)
+    };
+    let (backend, asked_in) = (registration.backend, gateway.admin.roster().generation());
+    gateway
+        .admit(&admitting, (), set, registration.number)
+        .await?;
+    gateway
+        .admin
+        .roster()
+        .enter(backend, Arc::clone(handle), asked_in);
+    tokio::select! {
+        biased;
+        // A session must not wait for the end of its own backend.
+        () = handle.lost() => Err(Refusal::Unavailable(REPLACED.into())),
+        ended = replacement::end_lost_connections(gateway, Some(backend.server)) => ended,
     }
+}
 
-    /// Shuts out the lower tokens of these locks, on behalf of no session.
-    pub(crate) async fn shut_out_older(&self, set: &TicketSet) -> Result<(), Refusal> {
-        let admitting = Admitting::new(&self.admin, set);
-        self.admit(&admitting, (), set, 0).await?;
-        self.end_lost_connections(None).await
-    }
+/// Shuts out the lower tokens of these locks, on behalf of no session.
+pub(crate) async fn shut_out_older(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
+    let admitting = Admitting::new(&gateway.admin, set);
+    gateway.admit(&admitting, (), set, 0).await?;
+    replacement::end_lost_connections(gateway, None).await
 }
 
 /// One admission.

@@ -22,46 +22,44 @@ pub(crate) struct Facts {
     pub(crate) is_in_other_database: bool,
 }
 
-impl Gateway {
-    /// Whether the configuration has guard rules that refuse writes.
-    pub(crate) fn enforces_rules(&self) -> bool {
-        self.has_rules() && !self.server.observes
-    }
+/// Whether the configuration has guard rules that refuse writes.
+pub(crate) fn enforces_rules(gateway: &Gateway) -> bool {
+    gateway.has_rules() && !gateway.server.observes
+}
 
-    /// Returns the session's backend if it has one of its own, or the reason why the session cannot
-    /// be fenced. Asks over a connection to the server that the session is on.
-    pub(super) async fn identify(&self, facts: Facts) -> Result<Option<Backend>, Refusal> {
-        if facts.is_in_other_database {
-            return Err(OTHER_DATABASE);
-        }
-        if facts.is_superuser && !self.server.allow_superusers {
-            return Err(Refusal::SUPERUSER);
-        }
-        let Some(Reached {
-            server, pid, port, ..
-        }) = facts.reached
-        else {
-            return Err(Refusal::Unavailable(incarnation::UNKNOWN.into()));
-        };
-        if !self.enforces_rules() {
-            self.await_fence().await?;
-        }
-        if self.server.pooled {
-            return Ok(None);
-        }
-        let identity = self.admin.identify(server, pid).await;
-        let identity = identity.inspect_err(|_| self.primary.suspect())?;
-        match identity.filter(|it| facts.pid == Some(pid) && it.backend.port == port && it.here) {
-            Some(it) if it.superuser && !self.server.allow_superusers => Err(Refusal::SUPERUSER),
-            Some(it) => Ok(Some(it.backend)),
-            None => {
-                tracing::warn!(
-                    pid,
-                    "a client's session has no PostgreSQL backend of its own; behind a pooler, set \
-                     postgres.mode = \"transaction\""
-                );
-                Ok(None)
-            }
+/// Returns the session's backend if it has one of its own, or the reason why the session cannot
+/// be fenced. Asks over a connection to the server that the session is on.
+pub(super) async fn identify(gateway: &Gateway, facts: Facts) -> Result<Option<Backend>, Refusal> {
+    if facts.is_in_other_database {
+        return Err(OTHER_DATABASE);
+    }
+    if facts.is_superuser && !gateway.server.allow_superusers {
+        return Err(Refusal::SUPERUSER);
+    }
+    let Some(Reached {
+        server, pid, port, ..
+    }) = facts.reached
+    else {
+        return Err(Refusal::Unavailable(incarnation::UNKNOWN.into()));
+    };
+    if !enforces_rules(gateway) {
+        gateway.await_fence().await?;
+    }
+    if gateway.server.pooled {
+        return Ok(None);
+    }
+    let identity = gateway.admin.identify(server, pid).await;
+    let identity = identity.inspect_err(|_| gateway.primary.suspect())?;
+    match identity.filter(|it| facts.pid == Some(pid) && it.backend.port == port && it.here) {
+        Some(it) if it.superuser && !gateway.server.allow_superusers => Err(Refusal::SUPERUSER),
+        Some(it) => Ok(Some(it.backend)),
+        None => {
+            tracing::warn!(
+                pid,
+                "a client's session has no PostgreSQL backend of its own; behind a pooler, set \
+                 postgres.mode = \"transaction\""
+            );
+            Ok(None)
         }
     }
 }

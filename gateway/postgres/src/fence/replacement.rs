@@ -16,77 +16,76 @@ use super::admin::{Admin, Call, get};
 use super::incarnation::{Backend, Incarnation};
 use super::roster::Handle;
 use crate::Gateway;
+use crate::cancel_requests;
 use crate::limits::BACKEND_EXIT_PAUSE;
 
 /// The reason for closing a fenced connection that the fence no longer knows.
 pub(crate) const REPLACED: &str = "the fence was replaced or emptied, as by a restore, and no \
                                    longer covers this connection";
 
-impl Gateway {
-    /// Looks for a replaced fence periodically, because a successor may use another gateway.
-    pub(crate) async fn watch_for_replacement(&self) {
-        loop {
-            sleep(RECHECK_PAUSE).await;
-            let checking = async {
-                self.admin.remove_ended_backends().await?;
-                self.end_lost_connections(None).await
-            };
-            if let Err(error) = checking.await {
-                tracing::warn!(
-                    %error,
-                    "cannot confirm that the fence still knows all fenced connections; the \
-                     gateway tries again"
-                );
-            }
-        }
-    }
-
-    /// Waits until each fenced connection to `server` is known to the fence, or has ended. `None`
-    /// stands for the server that has answered last. Makes no call unless the stamp has changed.
-    pub(super) async fn end_lost_connections(
-        &self,
-        server: Option<Incarnation>,
-    ) -> Result<(), Refusal> {
-        let Some(server) = server.or_else(|| self.admin.roster().server()) else {
-            return Ok(());
+/// Looks for a replaced fence periodically, because a successor may use another gateway.
+pub(crate) async fn watch_for_replacement(gateway: &Gateway) {
+    loop {
+        sleep(RECHECK_PAUSE).await;
+        let checking = async {
+            gateway.admin.remove_ended_backends().await?;
+            end_lost_connections(gateway, None).await
         };
-        let doubted = || self.admin.roster().doubted(server).next();
-        if doubted().is_none() {
-            return Ok(());
-        }
-        let ending = timeout(
-            self.admission_timeout,
-            Box::pin(self.resolve_doubts(server)),
-        );
-        match (ending.await, doubted()) {
-            (Ok(resolved), _) => Ok(resolved?),
-            (Err(_), None) => Ok(()),
-            (Err(_), Some(Backend { pid, .. })) => Err(Refusal::Unavailable(format!(
-                "the fence may have been replaced, and a connection from before is still running; \
-                 if this persists, run pg_terminate_backend({pid}) as an administrator"
-            ))),
+        if let Err(error) = checking.await {
+            tracing::warn!(
+                %error,
+                "cannot confirm that the fence still knows all fenced connections; the \
+                 gateway tries again"
+            );
         }
     }
+}
 
-    async fn resolve_doubts(&self, server: Incarnation) -> Result<(), CallError> {
-        let _turn = self.server.resolving.lock().await;
-        while self.admin.roster().doubted(server).next().is_some() {
-            self.admin.remove_ended_backends().await?;
-            let lost = self.admin.find_lost(server).await?;
-            for (backend, handle) in &lost {
-                let identity = self.admin.identify(server, backend.pid).await?;
-                if identity.is_none_or(|it| it.backend != *backend) {
-                    self.admin.roster().remove(*backend);
-                } else if let Err(error) = self.cancel(&handle.cancel_key).await {
-                    tracing::debug!(error, "cannot cancel the statement of a lost connection");
-                }
-            }
-            if !lost.is_empty() {
-                sleep(BACKEND_EXIT_PAUSE).await;
+/// Waits until each fenced connection to `server` is known to the fence, or has ended. `None`
+/// stands for the server that has answered last. Makes no call unless the stamp has changed.
+pub(super) async fn end_lost_connections(
+    gateway: &Gateway,
+    server: Option<Incarnation>,
+) -> Result<(), Refusal> {
+    let Some(server) = server.or_else(|| gateway.admin.roster().server()) else {
+        return Ok(());
+    };
+    let doubted = || gateway.admin.roster().doubted(server).next();
+    if doubted().is_none() {
+        return Ok(());
+    }
+    let ending = timeout(
+        gateway.admission_timeout,
+        Box::pin(resolve_doubts(gateway, server)),
+    );
+    match (ending.await, doubted()) {
+        (Ok(resolved), _) => Ok(resolved?),
+        (Err(_), None) => Ok(()),
+        (Err(_), Some(Backend { pid, .. })) => Err(Refusal::Unavailable(format!(
+            "the fence may have been replaced, and a connection from before is still running; \
+             if this persists, run pg_terminate_backend({pid}) as an administrator"
+        ))),
+    }
+}
+
+async fn resolve_doubts(gateway: &Gateway, server: Incarnation) -> Result<(), CallError> {
+    let _turn = gateway.server.resolving.lock().await;
+    while gateway.admin.roster().doubted(server).next().is_some() {
+        gateway.admin.remove_ended_backends().await?;
+        let lost = gateway.admin.find_lost(server).await?;
+        for (backend, handle) in &lost {
+            let identity = gateway.admin.identify(server, backend.pid).await?;
+            if identity.is_none_or(|it| it.backend != *backend) {
+                gateway.admin.roster().remove(*backend);
+            } else if let Err(error) = cancel_requests::cancel(gateway, &handle.cancel_key).await {
+                tracing::debug!(error, "cannot cancel the statement of a lost connection");
             }
         }
-        Ok(())
+        if !lost.is_empty() {
+            sleep(BACKEND_EXIT_PAUSE).await;
+        }
     }
+    Ok(())
 }
 
 impl Admin {

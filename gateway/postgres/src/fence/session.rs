@@ -1,12 +1,15 @@
 //! Identifies a PostgreSQL session to the fence, by its backend or by its passes, and admits it.
 //! Relays nothing.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use gateway_core::admission::login::FencedLogin;
+use gateway_core::admission::login::UserName;
 use gateway_core::admission::session::{self, Writer as _};
 use gateway_core::net::phase::ServerProcess;
 use gateway_core::net::upstream::CallError;
+use gateway_core::telemetry::Client;
 use lockd_fence::continuity::Term;
 use lockd_fence::refusal::Refusal;
 use lockd_fence::set::TicketSet;
@@ -17,12 +20,28 @@ use super::incarnation::{Backend, Incarnation, Reached};
 use super::remembered::Origin;
 use super::roster::Handle;
 use crate::config::{FenceMode, Unguarded};
+use crate::fence::admitting;
+use crate::fence::identity;
 use crate::limits::{FORGET_PAUSE_FIRST, FORGET_PAUSE_MAX};
 use crate::wire::messages::significant;
 use crate::{Gateway, Postgres};
 
 /// The fencing state of a client's session in front of PostgreSQL.
-pub(crate) type Session = session::Session<Writer>;
+pub(crate) struct Session(session::Session<Writer>);
+
+impl Deref for Session {
+    type Target = session::Session<Writer>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Session {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
 
 /// The number from which the registrations of a fenced connection count. Must agree with
 /// `fence.covers_connection`.
@@ -83,7 +102,7 @@ impl Writer {
     /// succeeded.
     pub(crate) async fn identify(&mut self, gateway: &Gateway) -> Result<(), Refusal> {
         if !self.is_identified {
-            self.backend = Box::pin(gateway.identify(self.facts)).await?;
+            self.backend = Box::pin(identity::identify(gateway, self.facts)).await?;
             self.is_identified = true;
         }
         Ok(())
@@ -138,7 +157,7 @@ impl session::Writer for Writer {
         let server = &gateway.server;
         self.require_fence(gateway).await?;
         if server.mode == FenceMode::Transaction {
-            self.passes = gateway.obtain_passes(self.server(), set).await?;
+            self.passes = admitting::obtain_passes(gateway, self.server(), set).await?;
             return Ok(());
         }
         let Some(backend) = self.backend else {
@@ -156,9 +175,7 @@ impl session::Writer for Writer {
             first: self.succeeded,
         };
         self.is_in_doubt = true;
-        let admitted = gateway
-            .register_backend(registration, &self.handle, set)
-            .await;
+        let admitted = admitting::register_backend(gateway, registration, &self.handle, set).await;
         self.is_in_doubt = matches!(admitted, Err(Refusal::Unavailable(_)));
         admitted?;
         self.succeeded = self.registration;
@@ -212,6 +229,18 @@ impl FencedLogin for Writer {
 }
 
 impl Session {
+    pub(crate) fn new(gateway: Arc<Gateway>, writer: Writer, client: Client) -> Session {
+        Session(session::Session::new(gateway, writer, client))
+    }
+
+    pub(crate) async fn make_room(self, name: &UserName, tickets: Option<&str>) -> bool {
+        self.0.make_room(name, tickets).await
+    }
+
+    pub(crate) fn end(self) {
+        self.0.end();
+    }
+
     /// Returns the passes to inject before each transaction; may be empty.
     pub(crate) fn passes(&self) -> &str {
         &self.writer.passes
@@ -229,7 +258,7 @@ impl Session {
         &mut self,
         text: &str,
     ) -> Result<(String, TicketSet), Refusal> {
-        let gateway = &self.gateway;
+        let gateway = &self.0.gateway;
         let forget = |_: &Refusal| gateway.admin.passes.remove(text);
         let mut set = gateway.tickets.read(text).await.inspect_err(forget)?;
         if self.adds_login() {
@@ -238,10 +267,10 @@ impl Session {
         if set.is_empty() {
             return Ok((String::new(), set));
         }
-        self.writer.require_fence(gateway).await?;
+        self.0.writer.require_fence(gateway).await?;
         // Read the term first: one that begins during the admission has not checked the tickets.
         let origin = self.origin();
-        let passes = gateway.obtain_passes(self.writer.server(), &set);
+        let passes = admitting::obtain_passes(gateway, self.writer.server(), &set);
         let admitted = (passes.await.inspect_err(forget)?, set);
         if let Some(origin) = origin {
             gateway.admin.passes.insert(text, origin, admitted.clone());
@@ -309,7 +338,7 @@ impl Session {
     /// Admits the login's locks again after the fence has lost their admission. After a refusal the
     /// session has to end.
     pub(crate) async fn renew(&mut self) -> Result<(), Refusal> {
-        let registered = self.writer.register(&self.gateway, &self.set).await;
+        let registered = self.0.writer.register(&self.0.gateway, &self.0.set).await;
         if registered.is_err() {
             self.carries_nothing();
         }

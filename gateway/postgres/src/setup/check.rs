@@ -16,7 +16,7 @@ use gateway_core::telemetry::findings::{Finding, Severity};
 use tokio_postgres::Client;
 use tokio_postgres::types::ToSql;
 
-pub(crate) use self::dumps::before_install;
+pub use self::dumps::before_install;
 use super::sql::{NAME, REVISION, VERSION, identifier};
 use crate::config::PostgresConfig;
 use crate::fence::admin::{self, get, server_error};
@@ -126,7 +126,7 @@ pub(crate) async fn after_install(
 }
 
 /// Describes the version of the fence that this gateway installs.
-pub(crate) fn fence_version() -> String {
+pub fn fence_version() -> String {
     format!("version {VERSION}, revision {REVISION}")
 }
 

@@ -35,7 +35,7 @@ pub fn install<'a>(
 }
 
 /// Like [`install`], with options.
-pub(crate) async fn install_with(
+pub async fn install_with(
     config: &PostgresConfig,
     admin_url: Option<&str>,
     options: sql::Options,
@@ -48,7 +48,7 @@ pub(crate) async fn install_with(
 }
 
 /// Runs the installation and rolls it back, which tests exactly the rights that it needs.
-pub(crate) async fn rehearse(
+pub async fn rehearse(
     config: &PostgresConfig,
     admin_url: Option<&str>,
     options: sql::Options,
@@ -82,7 +82,7 @@ async fn password_fails(client: &Client, config: &PostgresConfig) -> Result<bool
 }
 
 /// Logs in as a role that may change the fence.
-pub(crate) async fn administrator(
+pub async fn administrator(
     config: &PostgresConfig,
     url: Option<&str>,
 ) -> Result<Client, InstallError> {

@@ -46,7 +46,7 @@ pub(crate) const REVISION: u32 = 11;
 pub(crate) const BEGIN: &str = "begin isolation level read committed";
 
 /// The text that follows the revision in a fence that `gateway dev` has made.
-pub(crate) const OF_TRIAL: &str = ", made by gateway dev";
+pub const OF_TRIAL: &str = ", made by gateway dev";
 
 /// SQL that creates the fence's tables on a subscriber, which needs them if the publication is for
 /// all tables. They stay empty unless the subscription is refreshed.
@@ -59,13 +59,13 @@ pub(super) const TABLES_FOR_SUBSCRIBERS: &str = "create schema fence
 
 /// The choices of an installation that come from the command line.
 #[derive(Clone, Copy)]
-pub(crate) struct Options {
+pub struct Options {
     /// Install a new fence although a publication for all tables would include it.
-    pub(crate) ignores_publications: bool,
+    pub ignores_publications: bool,
     /// Install a new fence although some roles cannot dump it.
-    pub(crate) ignores_backups: bool,
+    pub ignores_backups: bool,
     /// Label the fence as one that `gateway dev --uninstall` may remove.
-    pub(crate) is_trial: bool,
+    pub is_trial: bool,
 }
 
 impl Options {
@@ -85,7 +85,7 @@ pub fn install(config: &PostgresConfig) -> String {
 }
 
 /// Like [`install`], with options.
-pub(crate) fn install_with(config: &PostgresConfig, options: Options) -> String {
+pub fn install_with(config: &PostgresConfig, options: Options) -> String {
     let gateway = literal(&config.user);
     let password = literal(config.password.as_deref().unwrap_or_default());
     format!(

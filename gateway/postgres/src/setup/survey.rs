@@ -34,7 +34,7 @@ const IGNORES_REPLICAS: &str = "
 
 /// Returns whether the database has a fence whose gateways ignore the record of a replica. The
 /// revision decides, because a downgrade leaves that record in place.
-pub(crate) async fn ignores_replicas(
+pub async fn ignores_replicas(
     config: &PostgresConfig,
     admin_url: Option<&str>,
 ) -> Result<bool, InstallError> {
@@ -44,7 +44,7 @@ pub(crate) async fn ignores_replicas(
 }
 
 /// Reads the state of the fence, after any installation in progress.
-pub(crate) async fn installed(
+pub async fn installed(
     config: &PostgresConfig,
     admin_url: &str,
 ) -> Result<Installed, InstallError> {
@@ -62,7 +62,7 @@ pub(crate) async fn installed(
 }
 
 /// Returns the number of connections that the server allows ordinary roles in this database.
-pub(crate) async fn connection_limit(
+pub async fn connection_limit(
     config: &PostgresConfig,
     admin_url: &str,
 ) -> Result<usize, InstallError> {
@@ -73,7 +73,7 @@ pub(crate) async fn connection_limit(
 }
 
 /// Returns the reason why jobs cannot use this role, if there is one.
-pub(crate) async fn job_user(
+pub async fn job_user(
     config: &PostgresConfig,
     admin_url: &str,
     user: &str,
@@ -90,10 +90,7 @@ pub(crate) async fn job_user(
 }
 
 /// Fails if a first installation would break somebody's `pg_dump`.
-pub(crate) async fn spare_backups(
-    config: &PostgresConfig,
-    admin_url: &str,
-) -> Result<(), InstallError> {
+pub async fn spare_backups(config: &PostgresConfig, admin_url: &str) -> Result<(), InstallError> {
     let client = administrator(config, Some(admin_url)).await?;
     let statements = sql::for_administrator(&[&backups::refusal()]);
     run_until(&client, config, Some(admin_url), &statements, "rollback").await?;
@@ -102,7 +99,7 @@ pub(crate) async fn spare_backups(
 
 /// Returns the remedy if `error` is a refusal by `pg_hba.conf`. In each of the server's languages,
 /// that message names the client's address, as the server sees it, and then the user.
-pub(crate) fn missing_access(config: &PostgresConfig, error: &CallError) -> Option<String> {
+pub fn missing_access(config: &PostgresConfig, error: &CallError) -> Option<String> {
     let refusal = &error.reply()?.message;
     if !error.has_code("28000") || !refusal.contains("pg_hba.conf") {
         return None;

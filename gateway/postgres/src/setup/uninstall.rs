@@ -82,7 +82,7 @@ pub async fn uninstall(
 }
 
 /// Describes the gateways that are connected to the database.
-pub(crate) async fn gateways(
+pub async fn gateways(
     config: &PostgresConfig,
     admin_url: Option<&str>,
 ) -> Result<Vec<String>, InstallError> {

@@ -17,7 +17,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use super::bounded_stream::Bounded;
 
 /// A no-op TLS connector for the driver: dialling has already encrypted the stream, if configured.
-pub(crate) struct AsItIs;
+pub struct AsItIs;
 
 impl TlsConnect<Bounded> for AsItIs {
     type Stream = Bounded;

@@ -17,13 +17,13 @@ use crate::limits::{AUTHENTICATION_MESSAGE_BYTES_MAX, SCRAM_ITERATIONS_MAX};
 const SASL_CONTINUE: u32 = 11;
 
 /// A server connection that fails when the server exceeds a limit.
-pub(crate) struct Bounded {
+pub struct Bounded {
     stream: Stream,
     bounds: Bounds,
 }
 
 impl Bounded {
-    pub(crate) fn new(stream: Stream) -> Bounded {
+    pub fn new(stream: Stream) -> Bounded {
         let bounds = Bounds::default();
         Bounded { stream, bounds }
     }

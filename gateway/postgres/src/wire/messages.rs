@@ -8,47 +8,47 @@ use gateway_core::telemetry;
 use lockd_fence::refusal::Refusal;
 
 /// Bytes of a message's type and length.
-pub(crate) const HEADER_BYTES: usize = 5;
+pub const HEADER_BYTES: usize = 5;
 
 /// Longest name of a role, statement, portal or column, bytes. The server truncates longer ones.
 pub(crate) const NAME_BYTES_MAX: usize = 63;
 
 /// The types of a client's messages.
-pub(crate) mod frontend {
-    pub(crate) const BIND: u8 = b'B';
-    pub(crate) const CLOSE: u8 = b'C';
-    pub(crate) const COPY_DATA: u8 = b'd';
-    pub(crate) const COPY_DONE: u8 = b'c';
-    pub(crate) const COPY_FAIL: u8 = b'f';
+pub mod frontend {
+    pub const BIND: u8 = b'B';
+    pub const CLOSE: u8 = b'C';
+    pub const COPY_DATA: u8 = b'd';
+    pub const COPY_DONE: u8 = b'c';
+    pub const COPY_FAIL: u8 = b'f';
     pub(crate) const DESCRIBE: u8 = b'D';
-    pub(crate) const EXECUTE: u8 = b'E';
+    pub const EXECUTE: u8 = b'E';
     pub(crate) const FLUSH: u8 = b'H';
-    pub(crate) const FUNCTION_CALL: u8 = b'F';
-    pub(crate) const PARSE: u8 = b'P';
-    pub(crate) const QUERY: u8 = b'Q';
-    pub(crate) const SYNC: u8 = b'S';
+    pub const FUNCTION_CALL: u8 = b'F';
+    pub const PARSE: u8 = b'P';
+    pub const QUERY: u8 = b'Q';
+    pub const SYNC: u8 = b'S';
     pub(crate) const TERMINATE: u8 = b'X';
 }
 
 /// The types of a server's messages.
-pub(crate) mod backend {
+pub mod backend {
     pub(crate) const BACKEND_KEY: u8 = b'K';
-    pub(crate) const BIND_COMPLETE: u8 = b'2';
-    pub(crate) const CLOSE_COMPLETE: u8 = b'3';
-    pub(crate) const COMMAND_COMPLETE: u8 = b'C';
-    pub(crate) const COPY_IN: u8 = b'G';
+    pub const BIND_COMPLETE: u8 = b'2';
+    pub const CLOSE_COMPLETE: u8 = b'3';
+    pub const COMMAND_COMPLETE: u8 = b'C';
+    pub const COPY_IN: u8 = b'G';
     pub(crate) const DATA_ROW: u8 = b'D';
-    pub(crate) const EMPTY_QUERY: u8 = b'I';
-    pub(crate) const ERROR: u8 = b'E';
+    pub const EMPTY_QUERY: u8 = b'I';
+    pub const ERROR: u8 = b'E';
     pub(crate) const NO_DATA: u8 = b'n';
     pub(crate) const NOTICE: u8 = b'N';
     pub(crate) const NOTIFICATION: u8 = b'A';
     pub(crate) const PARAMETER_DESCRIPTION: u8 = b't';
-    pub(crate) const PARAMETER_STATUS: u8 = b'S';
-    pub(crate) const PARSE_COMPLETE: u8 = b'1';
-    pub(crate) const PORTAL_SUSPENDED: u8 = b's';
-    pub(crate) const READY_FOR_QUERY: u8 = b'Z';
-    pub(crate) const ROW_DESCRIPTION: u8 = b'T';
+    pub const PARAMETER_STATUS: u8 = b'S';
+    pub const PARSE_COMPLETE: u8 = b'1';
+    pub const PORTAL_SUSPENDED: u8 = b's';
+    pub const READY_FOR_QUERY: u8 = b'Z';
+    pub const ROW_DESCRIPTION: u8 = b'T';
 }
 
 /// A message's type and its whole length in bytes, header included.
@@ -78,7 +78,7 @@ pub(crate) fn header(bytes: &[u8]) -> Result<Option<Header>, BadLength> {
     }
 }
 
-pub(crate) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
+pub fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
     bytes.push(kind);
     let length = u32::try_from(body.len() + 4).unwrap_or(u32::MAX);
@@ -144,7 +144,7 @@ pub(crate) fn is_fatal(fields: &[u8]) -> bool {
 }
 
 /// Returns one field of an ErrorResponse, or nothing if it is missing.
-pub(crate) fn error_field(fields: &[u8], name: u8) -> &[u8] {
+pub fn error_field(fields: &[u8], name: u8) -> &[u8] {
     let mut fields = fields.split(|&b| b == 0);
     fields
         .find_map(|it| it.strip_prefix(&[name]))
@@ -273,12 +273,12 @@ pub(crate) fn query(text: &str) -> Vec<u8> {
 }
 
 /// Builds a Parse that declares no parameter types.
-pub(crate) fn parse(name: &[u8], text: &[u8]) -> Vec<u8> {
+pub fn parse(name: &[u8], text: &[u8]) -> Vec<u8> {
     message(frontend::PARSE, &[name, b"\0", text, &[0; 3]].concat())
 }
 
 /// Builds a Bind with parameters and results in the text format.
-pub(crate) fn bind(portal: &[u8], statement: &[u8], values: &[&str]) -> Vec<u8> {
+pub fn bind(portal: &[u8], statement: &[u8], values: &[&str]) -> Vec<u8> {
     let mut body = [portal, b"\0", statement, &[0; 3]].concat();
     body.extend(
         u16::try_from(values.len())
@@ -294,22 +294,22 @@ pub(crate) fn bind(portal: &[u8], statement: &[u8], values: &[&str]) -> Vec<u8> 
 }
 
 /// Builds an Execute without a row limit.
-pub(crate) fn execute(portal: &[u8]) -> Vec<u8> {
+pub fn execute(portal: &[u8]) -> Vec<u8> {
     message(frontend::EXECUTE, &[portal, &[0; 5]].concat())
 }
 
 /// Builds a Close for a prepared statement, which need not exist.
-pub(crate) fn close_statement(name: &[u8]) -> Vec<u8> {
+pub fn close_statement(name: &[u8]) -> Vec<u8> {
     message(frontend::CLOSE, &[b"S", name, b"\0"].concat())
 }
 
 /// Builds a Close for a portal, which need not exist.
-pub(crate) fn close_portal(name: &[u8]) -> Vec<u8> {
+pub fn close_portal(name: &[u8]) -> Vec<u8> {
     message(frontend::CLOSE, &[b"P", name, b"\0"].concat())
 }
 
 /// Returns the complete values in the body of a Bind. A null is returned as an empty value.
-pub(crate) fn bound_values(body: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn bound_values(body: &[u8]) -> impl Iterator<Item = &[u8]> {
     bound_ranges(body).filter_map(|range| body.get(range))
 }
 
@@ -335,12 +335,12 @@ pub(crate) fn bound_ranges(body: &[u8]) -> impl Iterator<Item = Range<usize>> {
 }
 
 /// Returns the part of a name that the server uses.
-pub(crate) fn significant(name: &[u8]) -> &[u8] {
+pub fn significant(name: &[u8]) -> &[u8] {
     name.get(..NAME_BYTES_MAX).unwrap_or(name)
 }
 
 /// Splits off the text before the next zero byte.
-pub(crate) fn c_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn c_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = memchr::memchr(0, bytes)?;
     Some((bytes.get(..end)?, bytes.get(end + 1..)?))
 }

@@ -42,12 +42,12 @@ pub(crate) enum OpeningError {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Startup {
+pub struct Startup {
     version: [u8; 4],
     /// The names and values of the start-up parameters, without the tickets.
     parameters: Vec<(Vec<u8>, Vec<u8>)>,
     /// The tickets presented in the start-up packet.
-    pub(crate) tickets: Option<String>,
+    pub tickets: Option<String>,
     pub(crate) name: UserName,
 }
 
@@ -169,7 +169,7 @@ async fn refuse<T>(
 
 impl Startup {
     /// Parses a start-up packet. An error contains the SQLSTATE and the message for the client.
-    pub(crate) fn parse(
+    pub fn parse(
         version: [u8; 4],
         mut rest: &[u8],
     ) -> Result<Startup, (&'static str, &'static str)> {

@@ -2,18 +2,18 @@
 //! through. `control` tells a statement's effect on its transaction.
 
 use self::hidden::Suspicion;
-pub(crate) use self::scanner::Quoting;
+pub use self::scanner::Quoting;
 use self::scanner::{Scanner, spans};
 
-pub(crate) mod control;
+pub mod control;
 pub(crate) mod hidden;
-pub(crate) mod local;
-pub(crate) mod scanner;
+pub mod local;
+pub mod scanner;
 
 /// The classification of a message's SQL text: whether it presents tickets, is refused, or is
 /// forwarded.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// The statement has nothing to do with the fence, and is forwarded.
     Pass,
     /// A statement presents tickets for the whole session, which the gateway does not accept.
@@ -84,7 +84,7 @@ pub(crate) fn asks_for_read_only(text: &[u8]) -> bool {
 pub(crate) const SETTING: &str = "fence.ticket";
 
 /// Classifies the inspected part of the text of a Query or Parse message.
-pub(crate) fn judge(text: &[u8]) -> Verdict {
+pub fn judge(text: &[u8]) -> Verdict {
     let mut found = Verdict::Pass;
     for span in spans(text) {
         match judge_one(text.get(span.start..).unwrap_or_default()) {

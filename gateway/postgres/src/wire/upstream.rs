@@ -16,10 +16,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::config::PostgresConfig;
 
 /// The application protocol of PostgreSQL, for clients that begin with TLS at once.
-pub(crate) const ALPN: &[u8] = b"postgresql";
+pub const ALPN: &[u8] = b"postgresql";
 
 /// The end of [`DialError::NoTls`], which suits only a configuration that the operator has written.
-pub(crate) const NO_TLS_ADVICE: &str = "; set postgres.tls = \"disable\"";
+pub const NO_TLS_ADVICE: &str = "; set postgres.tls = \"disable\"";
 
 /// The code of an SSLRequest.
 pub(crate) const SSL_REQUEST: u32 = 80_877_103;
@@ -37,7 +37,7 @@ fn anonymous(config: &PostgresConfig) -> Result<Target, TlsError> {
 
 /// Returns the address and TLS settings for client sessions: the pooler's if there is one, or else
 /// the server's.
-pub(crate) fn for_clients(config: &PostgresConfig) -> Result<Target, TlsError> {
+pub fn for_clients(config: &PostgresConfig) -> Result<Target, TlsError> {
     let Some(pooler) = &config.pooler else {
         return anonymous(config);
     };
@@ -45,7 +45,7 @@ pub(crate) fn for_clients(config: &PostgresConfig) -> Result<Target, TlsError> {
     target(host, pooler.port, pooler.tls, ca)
 }
 
-pub(crate) fn target(
+pub fn target(
     host: &str,
     port: u16,
     tls: UpstreamTls,
@@ -62,7 +62,7 @@ fn is_optional(tls: UpstreamTls) -> bool {
 }
 
 /// Connects in the way that the TLS mode tries first.
-pub(crate) async fn dial(target: &Target) -> Result<Stream, DialError> {
+pub async fn dial(target: &Target) -> Result<Stream, DialError> {
     dial_with(target, |asks_for_tls| connect(target, asks_for_tls)).await
 }
 
@@ -109,7 +109,7 @@ pub(crate) async fn redial(target: &Target, was_encrypted: bool) -> Option<Strea
     (is_encrypted(&stream) != was_encrypted).then_some(stream)
 }
 
-pub(crate) fn is_encrypted(server: &Stream) -> bool {
+pub fn is_encrypted(server: &Stream) -> bool {
     matches!(server, Stream::Server(_))
 }
 

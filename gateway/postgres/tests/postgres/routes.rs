@@ -55,16 +55,9 @@ pub(super) async fn holder(bed: &Bed, address: SocketAddr, token: u64) -> Raw {
     bed.raw_holder(address, &[("orders/1", token)]).await
 }
 
-impl Bed {
-    /// Starts a gateway whose section `[postgres]` is changed.
-    pub(super) async fn gateway_where(&self, change: impl FnOnce(&mut PostgresConfig)) -> Running {
-        self.gateway_with(|config| change(section(config))).await
-    }
-}
-
 /// Returns the section `[postgres]`.
 pub(super) fn section(config: &mut Config) -> &mut PostgresConfig {
-    &mut config.upstream.get::<PostgresConfig>().unwrap().clone()
+    config.upstream.get_mut().unwrap()
 }
 
 /// Starts a gateway process that serves its metrics on a socket in the test's directory.

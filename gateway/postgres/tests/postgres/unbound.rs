@@ -6,7 +6,6 @@
 use gateway_fixtures::raw::{Raw, query};
 use gateway_fixtures::unbound::{Unbound, admit, registered};
 use gateway_fixtures::{Bed, present, under, until};
-use tokio_postgres::Client;
 
 use crate::postgres::schema::run;
 

@@ -1,6 +1,16 @@
 //! Tests of the `[redis]` section.
 
-use gateway::kinds::tests::parse;
+use std::path::Path;
+
+use gateway_core::config::{Config, ConfigError, Kinds};
+
+use super::RedisConfig;
+use crate::KIND;
+
+fn parse(text: &str) -> Result<Config, ConfigError> {
+    static KINDS: Kinds = &[&KIND];
+    Config::parse(Path::new("/etc/gateway/gateway.toml"), text, KINDS)
+}
 
 const REDIS: &str = r#"
     listen = "127.0.0.1:0"

@@ -22,7 +22,7 @@ use crate::config::RedisConfig;
 use crate::wire::link::Batch;
 
 /// A change of the fence that one client session requests, such as an admission or a release.
-pub(crate) enum Job {
+pub enum Job {
     Admit {
         new: Registration,
         earlier: Option<Registration>,

@@ -58,7 +58,7 @@ impl From<LockMark> for LockFence {
 /// A Redis user that the gateway creates for one client connection, with the tickets of one
 /// admission.
 #[derive(Clone, Debug)]
-pub(crate) struct Registration {
+pub struct Registration {
     pub(crate) name: String,
     pub(crate) password: String,
     /// The application's Redis user, from whose rights those of the holder's temporary user are

@@ -13,7 +13,7 @@ use crate::wire::link::Link;
 use crate::wire::sentinel;
 
 /// Returns the configured hosts, or the primary and the replicas that Sentinel names.
-pub(crate) async fn listed_nodes(config: &RedisConfig) -> Result<Vec<Endpoint>, CallError> {
+pub async fn listed_nodes(config: &RedisConfig) -> Result<Vec<Endpoint>, CallError> {
     match config.sentinel.as_ref().filter(|_| config.uses_sentinel()) {
         Some(sentinel) => {
             let view = sentinel::newest_view(config, sentinel).await?;

@@ -2,11 +2,13 @@
 //! logged in as, which the gateway creates for each connection. Without an access list, the values
 //! of its watch keys identify the writer. This module forwards no traffic.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use gateway_core::admission::session;
 use gateway_core::net::tasks;
 use gateway_core::net::upstream::CallError;
+use gateway_core::telemetry::Client;
 use lockd_client::{Time, now};
 use lockd_fence::admission::Era;
 use lockd_fence::refusal::Refusal;
@@ -24,7 +26,21 @@ use crate::wire::resp::{self, Value};
 use crate::{Gateway, Redis};
 
 /// The tickets and admission state of one client connection.
-pub(crate) type Session = session::Session<Writer>;
+pub(crate) struct Session(session::Session<Writer>);
+
+impl Deref for Session {
+    type Target = session::Session<Writer>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Session {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
 
 /// A client's connection, as the server identifies it.
 #[derive(Default)]
@@ -225,6 +241,14 @@ fn forget(gateway: &Arc<Gateway>, registration: Registration) {
 }
 
 impl Session {
+    pub(crate) fn new(gateway: Arc<Gateway>, writer: Writer, client: Client) -> Session {
+        Session(session::Session::new(gateway, writer, client))
+    }
+
+    pub(crate) fn end(self) {
+        self.0.end();
+    }
+
     /// Clears the session's tickets, but keeps their admission for reuse. The session must be idle.
     pub(crate) fn clear(&mut self) {
         self.carries_nothing();
@@ -402,7 +426,11 @@ impl Session {
         if self.writer.era.is_some() {
             return Ok(false);
         }
-        let admitted = self.writer.admit_to_data(&self.gateway, &self.set).await;
+        let admitted = self
+            .0
+            .writer
+            .admit_to_data(&self.0.gateway, &self.0.set)
+            .await;
         if let Err(stale @ Refusal::Stale { .. }) = &admitted {
             self.writer.stale = Some(stale.clone());
         }
@@ -412,11 +440,11 @@ impl Session {
     /// Returns whether the era of the session's last admission is still current. A failover may
     /// bring back an older value of a watch key, but it also ends the era.
     pub(crate) async fn confirm_era(&mut self) -> Result<bool, CallError> {
-        let writer = &mut self.writer;
+        let writer = &mut self.0.writer;
         if let Some(era) = writer.era
             && writer.confirmed.is_none_or(|expiry| expiry <= now())
         {
-            writer.confirmed = self.gateway.admin.confirm_era(era).await?;
+            writer.confirmed = self.0.gateway.admin.confirm_era(era).await?;
             writer.era = writer.confirmed.map(|_| era);
         }
         Ok(writer.era.is_some())

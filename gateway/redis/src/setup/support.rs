@@ -18,7 +18,7 @@ pub(crate) const IS_REPLICA: &str = "the server is a replica";
 
 /// Connects without logging in, and returns the first visible reason why the server cannot have the
 /// fence.
-pub(crate) async fn seen_anonymously(config: &RedisConfig) -> Option<Finding> {
+pub async fn seen_anonymously(config: &RedisConfig) -> Option<Finding> {
     let obstacle = async {
         let mut link = Link::connect(&link::target(config)?, "default", None).await?;
         if let Some(finding) = kind_of_server(&mut link, config).await? {

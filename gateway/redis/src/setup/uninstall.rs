@@ -48,7 +48,7 @@ async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, 
 }
 
 /// Describes the gateways that are connected to any node.
-pub(crate) async fn gateways(
+pub async fn gateways(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Vec<String>, InstallError> {

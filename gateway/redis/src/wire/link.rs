@@ -16,12 +16,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::resp::{self, End, Malformed, Value};
 use crate::config::RedisConfig;
 
-impl From<std::io::Error> for CallError {
-    fn from(error: std::io::Error) -> CallError {
-        CallError::Broken(error.to_string())
-    }
-}
-
 impl From<Malformed> for CallError {
     fn from(error: Malformed) -> CallError {
         CallError::Malformed(error.to_string())

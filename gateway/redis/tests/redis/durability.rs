@@ -300,7 +300,7 @@ async fn missing_rights_for_the_replay_are_reported_while_the_gateway_serves() {
     let running = run(Arc::clone(&gateway)).await;
     let mut holder = bed.holder(running.address, &[("orders/1", 1)]).await;
     assert_eq!(warning(&bed, &settings).await.is_some(), is_at_risk);
-    gateway.look_again().await.unwrap();
+    gateway_redis::look_again(&gateway).await.unwrap();
     work(&mut holder, "orders", "1").await;
     bed.app(running.address).await;
     bed.make_users_as_root().await;

@@ -77,7 +77,7 @@ async fn unsafe_acl_changes_stop_the_service() {
     let gateway = Arc::new(bed.make_gateway(&bed.settings(), |_| {}));
     let running = run(Arc::clone(&gateway)).await;
     let mut app = bed.app(running.address).await;
-    gateway.look_again().await.unwrap();
+    gateway_redis::look_again(&gateway).await.unwrap();
     assert_eq!(app.ask(&["PING"]).await, "+PONG");
     let mut root = bed.root().await;
     for opened in [
@@ -85,7 +85,7 @@ async fn unsafe_acl_changes_stop_the_service() {
         &["ACL", "SETUSER", "app", "(+set ~orders:*)"],
     ] {
         assert_eq!(root.ask(opened).await, "+OK");
-        gateway.look_again().await.unwrap();
+        gateway_redis::look_again(&gateway).await.unwrap();
         // Poll until the connection is closed, because another task ends the session.
         until(async || app.ask(&["PING"]).await == "closed").await;
         assert_code(&reply_to(running.address, &["PING"]).await, "FN004");
@@ -169,7 +169,7 @@ async fn deletes_and_restores_do_not_lower_marks() {
             _ => {
                 assert_eq!(root.ask(&["ACL", "LOAD"]).await, "+OK");
                 root = bed.root().await;
-                gateway.look_again().await.unwrap();
+                gateway_redis::look_again(&gateway).await.unwrap();
             }
         }
         let said = first.ask(&["SET", "orders:1", "late"]).await;

@@ -275,7 +275,7 @@ impl<'a> Database<'a> {
     /// Tries the gateway's login at the primary.
     pub(super) fn log_in(&self) -> Result<(), Failure> {
         self.call(async {
-            if let Some(servers) = topology::of(&self.config.upstream) {
+            if let Some(servers) = self.config.upstream.topology() {
                 let primary = topology::find(&servers).await?;
                 let connected = tokio::time::timeout(ADMIN_CALL_TIMEOUT, servers.connect(&primary));
                 connected.await.unwrap_or(Err(CallError::Timeout))?;

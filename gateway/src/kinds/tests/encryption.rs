@@ -1,6 +1,6 @@
 //! Tests of the default TLS mode, and of the duty to state `required`.
 
-use gateway_core::config::encryption::UpstreamTls::{Disable, Prefer, Require, VerifyFull};
+use gateway_core::config::UpstreamTls::{Disable, Prefer, Require, VerifyFull};
 use gateway_core::config::{Config, Endpoint, UpstreamTls};
 use gateway_redis::config::RedisConfig;
 

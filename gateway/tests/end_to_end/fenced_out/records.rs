@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use gateway::kinds::AnySection;
-use gateway_core::telemetry::{FencedOut, Report};
-use gateway_fixtures::metrics::metric;
-use gateway_fixtures::{Fixture, Running, Watched, granting, until, verifier};
+use gateway_core::telemetry::Report;
+use gateway_fixtures::{Fixture, Running, granting, verifier};
 use gateway_mysql as mysql;
 use gateway_postgres as postgres;
-use serde_json::Value;
 use tokio::net::TcpListener;
 
 /// Starts a gateway whose lock service confirms the logins of `app` under this lock. Also returns a
@@ -35,39 +33,4 @@ pub(super) async fn for_logins(
     };
     let task = tokio::spawn(serving);
     (Running { address, task }, report)
-}
-
-impl Watched {
-    pub(super) async fn json(&self, path: &str) -> Value {
-        let answer = self.page(path).await;
-        serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).expect(&answer)
-    }
-
-    pub(super) async fn records(&self) -> Vec<FencedOut> {
-        serde_json::from_value(self.json("/clients").await["fenced_out"].take()).unwrap()
-    }
-
-    /// Waits for a record of this lock that satisfies the condition, and checks that the lock has
-    /// no other.
-    pub(super) async fn record(&self, lock: &str, is: impl Fn(&FencedOut) -> bool) -> FencedOut {
-        let of_lock = async || {
-            let records = self.records().await.into_iter();
-            Vec::from_iter(records.filter(|it| it.lock == lock))
-        };
-        until(async || of_lock().await.iter().any(&is)).await;
-        let [record] = of_lock().await.try_into().unwrap();
-        record
-    }
-
-    pub(super) async fn ended_holders(&self, side: &str) -> u64 {
-        self.sum("ended_holders", &format!("side=\"{side}\"")).await
-    }
-
-    /// Adds up the series of a metric that have this label.
-    pub(super) async fn sum(&self, name: &str, label: &str) -> u64 {
-        let (name, metrics) = (format!("lockd_gateway_{name}"), self.page("/metrics").await);
-        let lines = metrics.lines().filter(|line| line.starts_with(&name));
-        let lines = lines.filter(|line| line.contains(label));
-        lines.map(|line| metric(line, &name, "") as u64).sum()
-    }
 }

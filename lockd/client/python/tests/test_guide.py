@@ -221,6 +221,7 @@ def test_each_message_of_the_troubleshooting_page_is_in_the_source() -> None:
     quoted = re.findall(r"`(.*?)`", symptoms)
     assert quoted
     directories = ["gateway/src", "gateway/core/src", "gateway/fence/src"]
+    directories += [f"gateway/{it}/src" for it in ("http", "mysql", "postgres", "redis")]
     directories += ["lockd/src", "lockd/client/src", "lockd/runtime/src"]
     files = [file for it in directories for file in (DOCS.parent / it).rglob("*.rs")]
     files += (DOCS.parent / "lockd/client/python/src").rglob("*.py")

@@ -20,11 +20,11 @@ use crate::net::topology::Primary;
 use crate::net::upstream::CallError;
 
 /// The explanation of the wait, for the log and for a refusal.
-pub(crate) const STALL_REASON: &str = "the server is silent, slow or locked, as during a backup";
+pub const STALL_REASON: &str = "the server is silent, slow or locked, as during a backup";
 
 /// Counts the logins that wait for a stalled server. All instances of a gateway share the counts.
 #[derive(Clone, Default)]
-pub(crate) struct Waiting {
+pub struct Waiting {
     in_gateway: Arc<AtomicUsize>,
     /// The logins that take a connection from a server which could serve other clients.
     in_server: Arc<AtomicUsize>,
@@ -41,7 +41,7 @@ pub(super) struct Place {
 
 /// Attributes the current login's time to the server until it is dropped.
 #[must_use]
-pub(crate) struct ServerTurn(());
+pub struct ServerTurn(());
 
 impl Waiting {
     /// Logs why a login has failed during a stall. A stall can fail many logins at once, so each
@@ -61,7 +61,7 @@ impl Waiting {
 }
 
 impl ServerTurn {
-    pub(crate) fn begin() -> ServerTurn {
+    pub fn begin() -> ServerTurn {
         let _ = LOGIN.try_with(|login| login.state.borrow_mut().server_turns += 1);
         ServerTurn(())
     }
@@ -77,17 +77,17 @@ impl Drop for ServerTurn {
 }
 
 /// Restarts the current login's timeouts because of a stall. Returns `false` if it may not wait.
-pub(crate) fn extend() -> bool {
+pub fn extend() -> bool {
     LOGIN.try_with(Login::extend).unwrap_or(false)
 }
 
 /// Records whether a writer blocks the current login. Slow answers then show no stall.
-pub(crate) fn note_writer(is_blocked: bool) {
+pub fn note_writer(is_blocked: bool) {
     let _ = LOGIN.try_with(|login| login.state.borrow_mut().is_behind_writer = is_blocked);
 }
 
 /// Lets no further stall extend the current login.
-pub(crate) fn give_up() {
+pub fn give_up() {
     let _ = LOGIN.try_with(|login| login.state.borrow_mut().has_given_up = true);
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn outwait(primary: &Primary) {
 
 /// Makes an idempotent call, and in a login repeats it while a stall fails it. `call` must ensure
 /// that its earlier attempts cannot take effect later.
-pub(crate) async fn repeat<T, F>(call: impl Fn() -> F) -> Result<T, CallError>
+pub async fn repeat<T, F>(call: impl Fn() -> F) -> Result<T, CallError>
 where
     F: Future<Output = Result<T, CallError>>,
 {
@@ -131,7 +131,7 @@ where
 
 /// Returns the timeout of a call that commits synchronously. It grows during a login's stall,
 /// because killing a commit restarts the server's wait for a replica.
-pub(crate) fn call_timeout() -> Duration {
+pub fn call_timeout() -> Duration {
     let grown = LOGIN.try_with(|login| match login.state.borrow().in_gateway {
         Some(_) => 2 * login.begun.elapsed(),
         None => Duration::ZERO,

@@ -30,7 +30,7 @@ use crate::net::topology::Primary;
 static BUDGET: Mutex<Ledger> = Mutex::new(Ledger::new());
 
 /// One session's part of the budget, which is returned on drop.
-pub(crate) struct Share {
+pub struct Share {
     budget: &'static Mutex<Ledger>,
     timeouts: Timeouts,
     /// The server whose stalls extend a wait.
@@ -47,29 +47,29 @@ pub(crate) struct Share {
 
 /// A session's state, as far as it concerns the budget.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Need {
-    pub(crate) claim: Claim,
+pub struct Need {
+    pub claim: Claim,
     /// Whether the client must send or read before the session can free its memory.
-    pub(crate) awaits_client: bool,
+    pub awaits_client: bool,
     /// Whether the gateway keeps the session's input back. That wait has its own limit, and the
     /// sessions behind this one wait as long.
-    pub(crate) is_held: bool,
+    pub is_held: bool,
     /// The number of bytes that the session has moved so far.
-    pub(crate) transferred: u64,
+    pub transferred: u64,
 }
 
 /// The memory that a session uses beyond its buffers, or is about to allocate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Claim {
-    pub(crate) bytes: usize,
-    pub(crate) size: Size,
+pub struct Claim {
+    pub bytes: usize,
+    pub size: Size,
     /// Whether the message belongs to a transaction that the server has already begun.
-    pub(crate) is_in_transaction: bool,
+    pub is_in_transaction: bool,
 }
 
-/// A message's length, compared with [`SMALL_MESSAGE_BYTES_MAX`].
+/// A message's length, compared with `SMALL_MESSAGE_BYTES_MAX`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Size {
+pub enum Size {
     #[default]
     Small,
     /// The message is small so far, but its length is unknown.
@@ -79,7 +79,7 @@ pub(crate) enum Size {
 
 /// The reason why a session cannot have the memory that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Shortage {
+pub enum Shortage {
     #[error(
         "other sessions' messages fill the gateway's {} MiB for large messages, and have stopped \
          advancing (does the server keep them waiting?)",
@@ -126,13 +126,13 @@ impl Share {
     }
 
     /// Returns the number of bytes that the session may use.
-    pub(crate) fn granted(&self) -> usize {
+    pub fn granted(&self) -> usize {
         self.held
     }
 
     /// Adjusts the share to the session's need. Returns `Ready(Ok)` only when the share has just
     /// grown. Poll this whenever no bytes move, so that the gateway's own delays count as no stall.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, need: Need) -> Poll<Result<(), Shortage>> {
+    pub fn poll(&mut self, cx: &mut Context<'_>, need: Need) -> Poll<Result<(), Shortage>> {
         self.note_progress(need);
         if need.claim.bytes > self.held {
             return self.poll_growth(cx, need.claim);
@@ -157,7 +157,7 @@ impl Share {
 
     /// Grows the share only if that memory is free and nobody waits for it. Returns whether the
     /// share has at least this size.
-    pub(crate) fn try_grow_to(&mut self, claim: Claim) -> bool {
+    pub fn try_grow_to(&mut self, claim: Claim) -> bool {
         if claim.bytes > self.held {
             let mut ledger = self.ledger();
             let turn = self.turn.unwrap_or_else(|| ledger.enter());
@@ -168,7 +168,7 @@ impl Share {
     }
 
     /// Returns the memory beyond this size to the budget, and stops waiting for more.
-    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+    pub fn shrink_to(&mut self, bytes: usize) {
         let Some(turn) = self.turn else { return };
         if bytes < self.held || bytes == 0 || self.is_waiting {
             self.held = self.held.min(bytes);
@@ -240,7 +240,7 @@ impl Drop for Share {
 
 impl Claim {
     /// Builds the claim of a message that has this length.
-    pub(crate) fn whole(bytes: usize) -> Claim {
+    pub fn whole(bytes: usize) -> Claim {
         Claim {
             bytes,
             size: Size::of(bytes, true),
@@ -251,7 +251,7 @@ impl Claim {
 
 impl Size {
     /// Classifies a message that has at least this length, or exactly this length if `is_final`.
-    pub(crate) fn of(length: usize, is_final: bool) -> Size {
+    pub fn of(length: usize, is_final: bool) -> Size {
         match (length <= SMALL_MESSAGE_BYTES_MAX, is_final) {
             (true, true) => Size::Small,
             (true, false) => Size::Undecided,
@@ -262,7 +262,7 @@ impl Size {
 
 impl Shortage {
     /// Builds the refusal of a message that has not reached the server.
-    pub(crate) fn refusal(self) -> Refusal {
+    pub fn refusal(self) -> Refusal {
         Refusal::Unavailable(format!("{self}, so this message was not run"))
     }
 }

@@ -14,10 +14,10 @@ use super::{provider, read};
 
 /// One certificate of a chain.
 #[derive(Clone, Debug)]
-pub(crate) struct Certificate {
+pub struct Certificate {
     subject: String,
     /// The distance from the peer's own certificate, which has 0.
-    pub(crate) depth: usize,
+    pub depth: usize,
     /// The start of the validity period, in seconds since 1970.
     pub(crate) start: i64,
     pub(crate) validity: Validity,
@@ -35,7 +35,7 @@ impl Certificate {
     }
 
     /// Returns a warning if this certificate in the chain of `owner` expires soon, or has expired.
-    pub(crate) fn warning(&self, owner: &str) -> Option<String> {
+    pub fn warning(&self, owner: &str) -> Option<String> {
         let kind = match self.depth {
             0 => "certificate",
             _ => "authority",
@@ -48,7 +48,7 @@ impl Certificate {
 /// Returns the path from the first presented certificate to one of the authorities in a PEM text,
 /// including both ends. Without a valid path, returns the presented certificates, or only the first
 /// if the text contains it.
-pub(crate) fn in_use(
+pub fn in_use(
     presented: &[CertificateDer<'_>],
     authorities: &[u8],
     usage: KeyUsage,

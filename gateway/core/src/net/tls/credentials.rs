@@ -71,7 +71,7 @@ impl<T: Send + Sync + 'static> Reloaded<T> {
 }
 
 /// Returns the authorities of a file, and their PEM text.
-pub(crate) fn authorities(file: &Path) -> Result<(RootCertStore, [Vec<u8>; 1]), TlsError> {
+pub fn authorities(file: &Path) -> Result<(RootCertStore, [Vec<u8>; 1]), TlsError> {
     last_usable([file], |[pem]| {
         let mut roots = RootCertStore::empty();
         for certificate in certificates(file, pem)? {
@@ -82,7 +82,7 @@ pub(crate) fn authorities(file: &Path) -> Result<(RootCertStore, [Vec<u8>; 1]), 
 }
 
 /// Returns a certificate chain with its key, and the PEM texts of both.
-pub(crate) fn identity(own: &TlsFiles) -> Result<(CertifiedKey, [Vec<u8>; 2]), TlsError> {
+pub fn identity(own: &TlsFiles) -> Result<(CertifiedKey, [Vec<u8>; 2]), TlsError> {
     last_usable([&own.certificate, &own.key], |[chain, key]| {
         let chain = certificates(&own.certificate, chain)?;
         let key = files::private_key(key);

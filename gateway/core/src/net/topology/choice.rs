@@ -25,15 +25,15 @@ pub(super) enum Report {
 
 /// The server that the gateway uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Found {
+pub struct Found {
     pub(crate) endpoint: Endpoint,
-    pub(crate) incarnation: String,
+    pub incarnation: String,
 }
 
 /// The outcome of probing all servers once. Each variant without a primary contains the reason, for
 /// clients and the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Choice {
+pub enum Choice {
     Primary(Found),
     /// Some servers answer, and none takes writes.
     Standbys(String),

@@ -10,7 +10,7 @@
 
 /// A probe's evidence of a server's replicas, from the weakest to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Replicas {
+pub enum Replicas {
     /// The server has neither `log_bin` nor `wal_level = logical`.
     Unlogged,
     /// The server shows no replica, and its fence has recorded none.
@@ -25,7 +25,7 @@ pub(crate) enum Replicas {
 
 impl Replicas {
     /// Parses the answer of a server that logs its changes.
-    pub(crate) fn parse(answer: Option<&str>) -> Replicas {
+    pub fn parse(answer: Option<&str>) -> Replicas {
         match answer {
             Some("absent") => Replicas::Absent,
             Some("unrecorded") => Replicas::Unrecorded,

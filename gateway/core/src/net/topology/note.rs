@@ -7,7 +7,7 @@ use crate::config::Config;
 use crate::telemetry::findings::Finding;
 
 /// Returns a note if only the server's own state turns `failover` on.
-pub(crate) async fn failover_note(config: &Config) -> Option<Finding> {
+pub async fn failover_note(config: &Config) -> Option<Finding> {
     let failover = survey(config).await?.failover(false)?;
     let remedy = match failover {
         Failover::Replica => "if no replica can replace the server".to_owned(),
@@ -28,7 +28,7 @@ pub(crate) async fn failover_note(config: &Config) -> Option<Finding> {
 
 /// Returns a note if `failover` is off only because the fence now records replicas. Call this after
 /// the upgrade of a fence that could not.
-pub(crate) async fn upgrade_note(config: &Config) -> Option<Finding> {
+pub async fn upgrade_note(config: &Config) -> Option<Finding> {
     let what = match survey(config).await?.failover(false) {
         Some(Failover::NoReplica) => {
             "`failover` is now off by default, because no replica has been seen on the server"

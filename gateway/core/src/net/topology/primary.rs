@@ -17,7 +17,7 @@ use crate::limits::{
 /// Whether the gateway has a primary now; initially it has one. A gateway shares this state with
 /// its successors after a reload or failover.
 #[derive(Debug, Default)]
-pub(crate) struct Primary {
+pub struct Primary {
     absence: watch::Sender<Option<Absence>>,
     stall: Mutex<Stall>,
     suspicion: Notify,
@@ -28,7 +28,7 @@ pub(crate) struct Primary {
     changes: AtomicU64,
     /// Whether clients are relayed to the only server, although the gateway cannot probe it.
     is_assumed: AtomicBool,
-    pub(crate) primary_probe: PrimaryProbe,
+    pub primary_probe: PrimaryProbe,
 }
 
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ enum Stall {
 
 impl Primary {
     /// Returns why there is no primary, if there is none.
-    pub(crate) fn absence(&self) -> Option<String> {
+    pub fn absence(&self) -> Option<String> {
         let absence = self.absence.borrow();
         absence.as_ref().map(|absence| absence.reason.clone())
     }
@@ -61,7 +61,7 @@ impl Primary {
 
     /// Whether the last primary is silent, but accepts TCP connections. Stays true for
     /// [`PRIMARY_WAIT`] afterwards, in which the gateway returns to that server or to a successor.
-    pub(crate) fn is_stalled(&self) -> bool {
+    pub fn is_stalled(&self) -> bool {
         match *self.stall.lock().unwrap_or_else(PoisonError::into_inner) {
             Stall::Never => false,
             Stall::Ongoing => true,
@@ -85,7 +85,7 @@ impl Primary {
     }
 
     /// Whether work without a ticket is served although no primary is known.
-    pub(crate) fn is_assumed(&self) -> bool {
+    pub fn is_assumed(&self) -> bool {
         self.is_assumed.load(Ordering::SeqCst)
     }
 
@@ -111,7 +111,7 @@ impl Primary {
     }
 
     /// Returns a future that completes at the first change after this call.
-    pub(crate) fn changed(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn changed(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut absence = self.absence.subscribe();
         async move {
             if absence.changed().await.is_err() {
@@ -186,18 +186,18 @@ impl Primary {
     }
 
     /// Returns how often the primary has been replaced, restarted, or joined by a second one.
-    pub(crate) fn changes(&self) -> u64 {
+    pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::SeqCst)
     }
 
     /// Asks for a round of probes on fresh connections, because a call to the primary has failed.
-    pub(crate) fn suspect(&self) {
+    pub fn suspect(&self) {
         self.suspicion.notify_one();
     }
 
     /// Reports a client's failed connection to the primary, and returns whether to try again. The
     /// next probes may find another primary, or another address of the same one.
-    pub(crate) async fn is_worth_redial(&self, first_dial: Instant) -> bool {
+    pub async fn is_worth_redial(&self, first_dial: Instant) -> bool {
         self.suspect();
         let is_early = first_dial.elapsed() < PRIMARY_WAIT;
         if is_early {

@@ -34,7 +34,7 @@ const READ_ONLY: &str = "the server is read-only";
 
 /// Tracks whether the primary has accepted writes without interruption.
 #[derive(Debug, Default)]
-pub(crate) struct PrimaryProbe {
+pub struct PrimaryProbe {
     is_required: AtomicBool,
     /// Whether any survey has found evidence of a replica, also before a reload.
     has_had_replica: AtomicBool,
@@ -82,12 +82,12 @@ struct Writable {
 
 impl PrimaryProbe {
     /// Returns whether holders need a term, because another server could replace the primary.
-    pub(crate) fn is_required(&self) -> bool {
+    pub fn is_required(&self) -> bool {
         self.is_required.load(Ordering::SeqCst)
     }
 
     /// Returns the term that is in effect now.
-    pub(crate) fn term(&self) -> Option<Term> {
+    pub fn term(&self) -> Option<Term> {
         self.seen.borrow().continuity.term(boot_time())
     }
 

@@ -25,7 +25,7 @@ use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 
 /// The state that is kept between two rounds of probing the servers.
-pub(crate) struct Survey {
+pub struct Survey {
     topology: Arc<dyn Topology>,
     listing: Listing,
     resolver: Resolver,
@@ -337,7 +337,7 @@ impl Survey {
 }
 
 /// Returns one endpoint for each address of a host, or `None` if its name cannot be resolved.
-pub(crate) async fn addresses(host: &Endpoint) -> Option<Vec<Endpoint>> {
+pub async fn addresses(host: &Endpoint) -> Option<Vec<Endpoint>> {
     addresses_by(&Resolver::system(), host).await
 }
 

@@ -26,13 +26,13 @@ use crate::process::ServeError;
      tls = \"disable\"    # does not encrypt"
 )]
 pub struct Unverified {
-    pub(crate) reason: String,
+    pub reason: String,
     section: &'static str,
 }
 
 /// Fails if a server does not pass the verification that applies by default. A server that is down
 /// is no error here.
-pub(crate) fn require_verified(config: &Config) -> Boxed<'_, Result<(), ServeError>> {
+pub fn require_verified(config: &Config) -> Boxed<'_, Result<(), ServeError>> {
     Box::pin(async move {
         if config.upstream.default_tls().is_empty() {
             return Ok(());

@@ -1,7 +1,7 @@
 //! The statements that may reach the server, and the pass that the gateway remembers.
 //!
 //! The pin may run at any time. This model assumes that no write under a ticket runs or commits
-//! without it, which the gateway's `backend::postgres::relay::model` checks on the real relay.
+//! without it, which `gateway_postgres::relay::model` checks on the real relay.
 
 use super::server::{Operation, Pass};
 use super::{Bug, HOLDER_IS_SERVED, Pin, World};

@@ -8,7 +8,7 @@ use super::scanner::{Scanner, contains, has_code_in_comment, is_one_of};
 
 /// The effect of one statement on the session's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub enum Effect {
     /// The statement reads no table and is not a transaction by itself: a plain `SET`, `USE`.
     Neutral,
     Savepoint,
@@ -48,7 +48,7 @@ pub(crate) enum Effect {
 
 /// The settings that a text may change, although the gateway cannot read how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mentions {
+pub struct Mentions {
     pub(crate) isolation: bool,
     pub(super) autocommit: bool,
 }
@@ -69,7 +69,7 @@ impl Mentions {
 
 /// The isolation level of the open transaction, or of the next one if none is open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Isolation {
+pub enum Isolation {
     /// The transaction uses the session's isolation level, which the gateway can query, or a level
     /// that keeps no snapshot.
     #[default]
@@ -94,7 +94,7 @@ impl Effect {
     }
 
     /// Whether the statement may write rows, by itself or through a stored function.
-    pub(crate) fn may_write(self) -> bool {
+    pub fn may_write(self) -> bool {
         match self {
             Effect::Query { reads_tables } | Effect::Set { reads_tables, .. } => reads_tables,
             Effect::Write | Effect::Maintenance | Effect::Other(_) | Effect::Unread(_) => true,
@@ -103,7 +103,7 @@ impl Effect {
     }
 
     /// Whether the statement neither uses a table nor begins a transaction.
-    pub(crate) fn is_inert(self) -> bool {
+    pub fn is_inert(self) -> bool {
         match self {
             Effect::Set { reads_tables, .. } => !reads_tables,
             Effect::Neutral
@@ -131,7 +131,7 @@ impl Isolation {
 }
 
 /// Returns the effect of each statement of a text. `is_whole` is false if the text is truncated.
-pub(crate) fn effects(text: &[u8], is_whole: bool) -> impl Iterator<Item = Effect> {
+pub fn effects(text: &[u8], is_whole: bool) -> impl Iterator<Item = Effect> {
     let (mut rest, mut is_unread) = (text, !is_whole);
     let mut mentions = Mentions::NONE;
     std::iter::from_fn(move || {

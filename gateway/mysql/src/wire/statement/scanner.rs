@@ -19,8 +19,8 @@ pub(super) enum Entered {
 
 /// A scanner for SQL words. Finds no word where the text is truncated or not understood.
 #[derive(Clone, Copy)]
-pub(crate) struct Scanner<'a> {
-    pub(crate) rest: &'a [u8],
+pub struct Scanner<'a> {
+    pub rest: &'a [u8],
     /// Whether the scanner takes a backslash in a string for an escape.
     has_escapes: bool,
     entered: Entered,
@@ -29,11 +29,11 @@ pub(crate) struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
-    pub(crate) fn new(text: &'a [u8]) -> Scanner<'a> {
+    pub fn new(text: &'a [u8]) -> Scanner<'a> {
         Scanner::with_escapes(text, true)
     }
 
-    pub(crate) fn with_escapes(text: &'a [u8], has_escapes: bool) -> Scanner<'a> {
+    pub fn with_escapes(text: &'a [u8], has_escapes: bool) -> Scanner<'a> {
         Scanner {
             rest: text,
             has_escapes,
@@ -86,13 +86,13 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the first byte of the next token.
-    pub(crate) fn peek(&mut self) -> Option<u8> {
+    pub fn peek(&mut self) -> Option<u8> {
         self.skip_blanks();
         self.rest.first().copied()
     }
 
     /// Reads the next word. Returns an empty slice if no word follows.
-    pub(crate) fn word(&mut self) -> &'a [u8] {
+    pub fn word(&mut self) -> &'a [u8] {
         self.skip_blanks();
         let is_part = |b: &u8| b.is_ascii_alphanumeric() || matches!(*b, b'_' | b'$' | 0x80..);
         let end = self.rest.iter().position(|b| !is_part(b));
@@ -169,7 +169,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Skips comments and one token. Returns the token if it is a single punctuation character.
-    pub(crate) fn skip_one(&mut self) -> Option<u8> {
+    pub fn skip_one(&mut self) -> Option<u8> {
         let first = self.peek()?;
         if QUOTES.contains(&first) {
             self.skip(1);
@@ -246,7 +246,7 @@ pub(super) fn is_one_of(word: &[u8], words: &[&str]) -> bool {
         .any(|one| word.eq_ignore_ascii_case(one.as_bytes()))
 }
 
-pub(crate) fn contains(text: &[u8], part: &str) -> bool {
+pub fn contains(text: &[u8], part: &str) -> bool {
     let mut windows = text.windows(part.len());
     windows.any(|window| window.eq_ignore_ascii_case(part.as_bytes()))
 }

@@ -57,7 +57,7 @@ impl PostgresUrl {
     }
 
     /// Returns a connection string for `postgres.url` that logs in as `psql` does with this URL.
-    pub(crate) fn completed(url: &str) -> Result<String, String> {
+    pub fn completed(url: &str) -> Result<String, String> {
         let (mut completion, parsed) = Completion::of(Parameters::parse(url)?, None)?;
         let (tls, sources) = (parsed.tls, &completion.sources);
         if tls >= Some(UpstreamTls::VerifyCa) && parsed.ca.is_none() {

@@ -15,7 +15,7 @@ use super::{FORM, Support};
 
 /// The decoded parameters of a connection string. The parts of a URL are under their keywords.
 #[derive(Default)]
-pub(crate) struct Parameters {
+pub struct Parameters {
     values: BTreeMap<String, String>,
     /// Whether an error may quote the name of an unknown parameter. After `password=`, a space or
     /// an `&` in the password would make the rest of it such a name.
@@ -26,7 +26,7 @@ pub(crate) struct Parameters {
 }
 
 impl Parameters {
-    pub(crate) fn parse(text: &str) -> Result<Parameters, String> {
+    pub fn parse(text: &str) -> Result<Parameters, String> {
         let Some(url) = Url::split(text.trim()) else {
             return Parameters::of_keywords(text);
         };
@@ -41,19 +41,19 @@ impl Parameters {
     }
 
     /// Returns the remedy for a failure with a URL that [`Parameters::parse`] may have misread.
-    pub(crate) fn encoding_advice(text: &str) -> Option<&'static str> {
+    pub fn encoding_advice(text: &str) -> Option<&'static str> {
         let parameters = Parameters::parse(text).ok()?;
         parameters.is_ambiguous.then_some(AMBIGUOUS)
     }
 
     /// Returns a parameter's value. As in libpq, an empty value counts as none.
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         let value = self.values.get(name);
         value.map(String::as_str).filter(|it| !it.is_empty())
     }
 
     /// Returns the comma-separated entries of `host`, `hostaddr` or `port`. Some may be empty.
-    pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub fn list(&self, name: &str) -> impl Iterator<Item = &str> {
         self.get(name).into_iter().flat_map(|it| it.split(','))
     }
 
@@ -74,7 +74,7 @@ impl Parameters {
     }
 
     /// Writes the parameters as `name='value'`.
-    pub(in gateway_core::config) fn to_keywords(&self) -> String {
+    pub fn to_keywords(&self) -> String {
         let pairs = self.all().map(|(name, value)| {
             let quoted = value.replace('\\', "\\\\").replace('\'', "\\'");
             format!("{name}='{quoted}'")

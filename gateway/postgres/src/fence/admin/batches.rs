@@ -14,7 +14,6 @@ use lockd_fence::set::VerifiedTicket;
 use tokio_postgres::types::ToSql;
 
 use super::{Admin, Call, ELSEWHERE, get, signed};
-use crate::Gateway;
 use crate::fence::incarnation::{Backend, Incarnation};
 use crate::limits::BATCH_FAILURE_PAUSE;
 
@@ -27,7 +26,7 @@ pub(super) struct Batches {
 }
 
 /// A request to admit one ticket as part of a batch.
-pub(crate) struct Request {
+pub struct Request {
     pub(crate) presented: VerifiedTicket,
     /// The PostgreSQL server that the client's session is connected to.
     pub(crate) server: Option<Incarnation>,
@@ -48,7 +47,7 @@ pub(crate) struct Registration {
 }
 
 /// The result for a ticket that a batch has admitted.
-pub(crate) struct Reply {
+pub struct Reply {
     /// Whether admitting the ticket raised the lock's mark, and so shut out an older token.
     pub(crate) has_advanced: bool,
     /// The admitted ticket's pass, in the format that `fence.admit` returns, if the request asked
@@ -56,12 +55,12 @@ pub(crate) struct Reply {
     pub(crate) passes: Option<String>,
 }
 
-impl Batching for Gateway {
+impl Batching for Admin {
     type Request = Request;
     type Reply = Option<Reply>;
 
     fn queue(&self) -> &Queue<Request, Option<Reply>> {
-        &self.admin.batches.queue
+        &self.batches.queue
     }
 
     fn conflict(first: &Request, second: &Request) -> bool {
@@ -76,18 +75,15 @@ impl Batching for Gateway {
     }
 
     async fn call(&self, requests: &[Request]) -> Vec<Option<Reply>> {
-        self.admin
-            .admit_many(requests)
-            .await
-            .unwrap_or_else(|error| {
-                tracing::info!(
-                    %error,
-                    "cannot admit several tickets in one batch; they are admitted one by one for a \
-                     while, which is only slower"
-                );
-                *self.admin.batch_failed_at() = Some(Instant::now());
-                Vec::new()
-            })
+        self.admit_many(requests).await.unwrap_or_else(|error| {
+            tracing::info!(
+                %error,
+                "cannot admit several tickets in one batch; they are admitted one by one for a \
+                 while, which is only slower"
+            );
+            *self.batch_failed_at() = Some(Instant::now());
+            Vec::new()
+        })
     }
 }
 

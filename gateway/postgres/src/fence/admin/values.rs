@@ -15,7 +15,7 @@ pub(super) fn ends_connection(error: &tokio_postgres::Error) -> bool {
     })
 }
 
-pub(crate) fn server_error(error: &tokio_postgres::Error) -> CallError {
+pub fn server_error(error: &tokio_postgres::Error) -> CallError {
     match error.as_db_error() {
         Some(reason)
             if [
@@ -43,7 +43,7 @@ pub(crate) fn server_error(error: &tokio_postgres::Error) -> CallError {
 
 /// Whether the server has asked for a password, and the driver has none. The driver has no error
 /// kind for this.
-pub(crate) fn lacks_password(error: &tokio_postgres::Error) -> bool {
+pub fn lacks_password(error: &tokio_postgres::Error) -> bool {
     std::error::Error::source(error).is_some_and(|cause| cause.to_string() == "password missing")
 }
 
@@ -59,7 +59,7 @@ fn with_sources(error: &dyn std::error::Error) -> String {
 }
 
 /// Reads one column of a row.
-pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
+pub fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
     row: &'a Row,
     column: usize,
 ) -> Result<T, CallError> {
@@ -79,7 +79,7 @@ pub(super) fn mark(row: &Row) -> Result<Mark, CallError> {
 }
 
 /// Splits tickets into an array of locks and an array of tokens.
-pub(crate) fn columns(tickets: &[VerifiedTicket]) -> (Vec<&str>, Vec<i64>) {
+pub fn columns(tickets: &[VerifiedTicket]) -> (Vec<&str>, Vec<i64>) {
     tickets
         .iter()
         .map(|ticket| (ticket.lock.as_str(), signed(ticket.token)))
@@ -87,6 +87,6 @@ pub(crate) fn columns(tickets: &[VerifiedTicket]) -> (Vec<&str>, Vec<i64>) {
 }
 
 /// Tokens stay below 2^63, which is checked where tickets are verified.
-pub(crate) fn signed(token: Token) -> i64 {
+pub fn signed(token: Token) -> i64 {
     i64::try_from(token.0).unwrap_or(i64::MAX)
 }

@@ -12,7 +12,7 @@ use crate::setup::backups::READERS;
 
 /// Returns the notes on backups and schema tools that precede an installation. Only a failed login
 /// is an error.
-pub(crate) async fn before_install(
+pub async fn before_install(
     config: &PostgresConfig,
     admin_url: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {

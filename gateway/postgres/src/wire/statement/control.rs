@@ -8,15 +8,15 @@ use crate::wire::messages::significant;
 
 /// One statement of a Query.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Statement {
+pub struct Statement {
     /// The statement's position in the text, without its semicolon.
-    pub(crate) span: Range<usize>,
+    pub span: Range<usize>,
     pub(crate) kind: Kind,
     pub(crate) deallocation: Option<Deallocation>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// A statement that reads or writes rows.
     Query,
     /// Any statement that has no other kind. Some cannot run in a transaction block.
@@ -57,14 +57,14 @@ pub(crate) enum Kind {
 
 /// The prepared statements that an SQL command drops.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Deallocation {
+pub enum Deallocation {
     All,
     One(Vec<u8>),
 }
 
 impl Kind {
     /// Whether a statement of this kind may have an effect that a commit makes permanent.
-    pub(crate) fn is_work(self) -> bool {
+    pub fn is_work(self) -> bool {
         use Kind::{CopyIn, Notify, Query, Routine, Unknown, Utility};
         matches!(self, Query | Utility | CopyIn | Routine | Notify | Unknown)
     }
@@ -133,7 +133,7 @@ impl Kind {
 
 /// Returns the statements of a Query, and whether more may follow. In that case the last one is
 /// the statement in which the reading stopped.
-pub(crate) fn read(text: &[u8], is_whole: bool) -> (Vec<Statement>, bool) {
+pub fn read(text: &[u8], is_whole: bool) -> (Vec<Statement>, bool) {
     let mut statements = Vec::new();
     for span in spans(text) {
         let is_cut = !is_whole && span.end == text.len();
@@ -160,7 +160,7 @@ pub(crate) fn read(text: &[u8], is_whole: bool) -> (Vec<Statement>, bool) {
 }
 
 /// Classifies the text of a Parse, which has at most one statement.
-pub(crate) fn read_first(text: &[u8], is_whole: bool) -> (Kind, Option<Deallocation>) {
+pub fn read_first(text: &[u8], is_whole: bool) -> (Kind, Option<Deallocation>) {
     let mut rest = Scanner(text);
     match rest.is_at_end() && is_whole {
         true => (Kind::Setting, None),

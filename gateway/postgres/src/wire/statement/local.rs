@@ -25,24 +25,24 @@ const NESTING_MAX: usize = 8;
 
 /// A statement that assigns settings.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Statement {
+pub struct Statement {
     /// The statement's position in the message's text, without the semicolon.
-    pub(crate) span: Range<usize>,
-    pub(crate) assignments: Vec<Assignment>,
+    pub span: Range<usize>,
+    pub assignments: Vec<Assignment>,
 }
 
 /// One `SET LOCAL`, or one call of `set_config`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Assignment {
-    pub(crate) name: Argument,
-    pub(crate) value: Argument,
-    pub(crate) is_local: Argument,
+pub struct Assignment {
+    pub name: Argument,
+    pub value: Argument,
+    pub is_local: Argument,
     /// Name of the result column. `SET` has none.
     pub(crate) column: Option<Vec<u8>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Argument {
+pub enum Argument {
     /// A string literal: its value without quotes, and its position including them.
     Literal(Vec<u8>, Range<usize>),
     /// A bind parameter: its index from 0, and the type that the server would infer for it.
@@ -50,7 +50,7 @@ pub(crate) enum Argument {
 }
 
 /// Returns the statements of a message that may set `fence.ticket` for one transaction.
-pub(crate) fn find(text: &[u8]) -> Vec<Statement> {
+pub fn find(text: &[u8]) -> Vec<Statement> {
     let parsed = spans(text).filter_map(|span| {
         let parser = Parser {
             rest: Scanner(text.get(span.start..)?),
@@ -71,12 +71,12 @@ pub(super) fn parse(text: &[u8]) -> Option<Statement> {
 }
 
 /// Whether a value names the setting that carries tickets.
-pub(crate) fn is_setting(value: &[u8]) -> bool {
+pub fn is_setting(value: &[u8]) -> bool {
     value.eq_ignore_ascii_case(SETTING.as_bytes())
 }
 
 /// Whether a boolean in text or binary format is true.
-pub(crate) fn is_true(value: &[u8]) -> bool {
+pub fn is_true(value: &[u8]) -> bool {
     let spellings = [&b"\x01"[..], b"1", b"t", b"true", b"y", b"yes", b"on"];
     spellings.iter().any(|yes| value.eq_ignore_ascii_case(yes))
 }

@@ -16,7 +16,7 @@ const AMBIGUOUS_ENCODINGS: [&str; 7] = [
 
 /// The settings of a session that change the meaning of a backslash in a string.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Quoting {
+pub struct Quoting {
     has_nonstandard_strings: bool,
     has_ambiguous_encoding: bool,
 }
@@ -29,7 +29,7 @@ impl Quoting {
     };
 
     /// Records the body of a ParameterStatus.
-    pub(crate) fn reported(&mut self, body: &[u8]) {
+    pub fn reported(&mut self, body: &[u8]) {
         if let Some(value) = body.strip_prefix(b"standard_conforming_strings\0") {
             self.has_nonstandard_strings = value != b"on\0";
         } else if let Some([name @ .., 0]) = body.strip_prefix(b"client_encoding\0") {
@@ -38,7 +38,7 @@ impl Quoting {
     }
 
     /// Returns the start of a text in which the scanner finds the same statements as the server.
-    pub(crate) fn readable(self, text: &[u8]) -> &[u8] {
+    pub fn readable(self, text: &[u8]) -> &[u8] {
         if !self.has_nonstandard_strings && !self.has_ambiguous_encoding {
             return text;
         }
@@ -105,7 +105,7 @@ pub(super) fn without_ends(text: &[u8]) -> &[u8] {
 
 /// A scanner for SQL words. Finds no word where the text is truncated or not understood.
 #[derive(Clone, Copy)]
-pub(crate) struct Scanner<'a>(pub(crate) &'a [u8]);
+pub struct Scanner<'a>(pub &'a [u8]);
 
 impl<'a> Scanner<'a> {
     pub(super) fn skip(&mut self, count: usize) {
@@ -243,7 +243,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads the next word, quoted text or other character.
-    pub(crate) fn token(&mut self) -> Option<&'a [u8]> {
+    pub fn token(&mut self) -> Option<&'a [u8]> {
         self.skip_blanks();
         let start = self.0;
         match start {
