@@ -2,6 +2,8 @@
 
 use std::process::ExitCode;
 
+use lockd_features as _;
+
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

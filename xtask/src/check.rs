@@ -16,8 +16,10 @@ use crate::{Failure, go, node, packages, rights, times, workshop, workspace_root
 /// An entry of the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Job {
-    /// The unit tests of the programs, and the end-to-end tests that belong to no part.
-    Tests,
+    /// The gateway's unit tests, and its end-to-end tests that belong to no part.
+    GatewayTests,
+    /// The same for the other packages that ship.
+    OtherTests,
     /// The simulators and the short model checks.
     Simulators,
     /// All database tests on every version of the servers.
@@ -27,7 +29,7 @@ pub(crate) enum Job {
 
 /// The jobs of `cargo xtask test`. End-to-end tests mostly wait for other processes, which leaves
 /// CPU time for the simulators.
-pub(crate) const TEST: [Job; 2] = [Job::Tests, Job::Simulators];
+pub(crate) const TEST: [Job; 3] = [Job::GatewayTests, Job::OtherTests, Job::Simulators];
 
 /// The code that must be built before a job starts. Each variant includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,13 +116,13 @@ impl Job {
     pub(crate) fn part(self) -> Option<Part> {
         match self {
             Job::Part(part) => Some(part),
-            Job::Tests | Job::Simulators | Job::AllServers => None,
+            _ => None,
         }
     }
 
     fn packages(self) -> Vec<&'static str> {
         match self {
-            Job::Tests => packages::SERVERS.to_vec(),
+            Job::GatewayTests | Job::OtherTests => packages::SERVERS.to_vec(),
             Job::Simulators => Vec::new(),
             Job::AllServers => Part::Versions.packages(),
             Job::Part(part) => part.packages(),
@@ -129,7 +131,7 @@ impl Job {
 
     fn build(self) -> Build {
         match self {
-            Job::Tests | Job::AllServers => Build::Tests,
+            Job::GatewayTests | Job::OtherTests | Job::AllServers => Build::Tests,
             Job::Simulators => Build::Nothing,
             Job::Part(part) => part.build(),
         }
@@ -137,13 +139,18 @@ impl Job {
 
     fn run(self, shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
         match self {
-            Job::Tests => {
-                // The tests of `loadtest` belong to parts, even if this run has built them.
-                let own = shipped.only(|program| program.package != "loadtest");
+            Job::GatewayTests => {
+                let own = shipped.only(|program| program.package.starts_with("gateway"));
                 step::all([
                     own.run_all_but(&parts::tests(), "tests", variables),
                     compare_with_libpq(shipped, variables),
                 ])
+            }
+            Job::OtherTests => {
+                // The tests of `loadtest` belong to parts, even if this run has built them.
+                let own = shipped
+                    .only(|it| it.package != "loadtest" && !it.package.starts_with("gateway"));
+                own.run_all_but(&parts::tests(), "tests", variables)
             }
             Job::Simulators => {
                 let suite = build_simulated(parts::SHORT_SEARCHES, variables)?;
@@ -177,9 +184,9 @@ fn with_alternative(Failure(reason): Failure) -> Failure {
     ))
 }
 
-/// Runs the gateway's unit test that is ignored because a plain `cargo test` must not need libpq.
+/// Runs the PostgreSQL backend's unit test that is ignored because a plain `cargo test` must not need libpq.
 fn compare_with_libpq(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
-    let library = shipped.only(|it| it.package == "gateway" && it.selector == "--lib");
+    let library = shipped.only(|it| it.package == "gateway/postgres" && it.selector == "--lib");
     library.run_matching(&["--ignored", "parameters::libpq::"], variables)
 }
 

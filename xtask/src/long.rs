@@ -193,7 +193,7 @@ impl Long {
 /// Returns the part that runs the ignored tests of a shipped package.
 fn of_shipped(program: &Program) -> Long {
     match &*program.package_name {
-        "gateway" => Long::IgnoredGateway,
+        name if name.starts_with("gateway") => Long::IgnoredGateway,
         "loadtest" => Long::IgnoredLoadtest,
         _ => Long::IgnoredLockd,
     }

@@ -137,9 +137,10 @@ fn main() -> ExitCode {
 fn run_seeds(arguments: &[OsString]) -> Result<(), Failure> {
     let mut cargo = step::cargo();
     cargo.args(["run", "--package", "paxos", "--features", "model"]);
-    if !cfg!(debug_assertions) {
-        cargo.arg("--release");
-    }
+    cargo.arg(match cfg!(debug_assertions) {
+        true => "--profile=test",
+        false => "--release",
+    });
     cargo.args(["--example", "seeds", "--"]).args(arguments);
     step::run(cargo.current_dir(workspace_root()))
 }

@@ -371,7 +371,15 @@ impl Part {
                     &["--", "--include-ignored", "--skip", AWS_LC],
                 ]
                 .concat();
-                step::run_cargo(&workspace_root(), &step, variables)
+                // The client's first example of a fenced transaction needs one of these features.
+                let example = [
+                    CLIENT_FEATURES,
+                    &["--package=lockd-client", "--doc", "lib.rs"],
+                ]
+                .concat();
+                step::all(
+                    [step, example].map(|it| step::run_cargo(&workspace_root(), &it, variables)),
+                )
             }),
             Part::Python => times::step("Python", || python::check(variables)),
             Part::Node => times::step("Node.js", || node::check(variables)),

@@ -10,11 +10,15 @@ use std::process::Command;
 use crate::step::{self, Variables};
 use crate::{Failure, targets, times, workspace_root};
 
+/// Selects the profile of `cargo build`, because that of `cargo test` optimises the consensus.
+const AS_THE_DEMO: &str = "--profile=dev";
+
 /// The packages that are tested in the variant that ships. None of these may enable the feature
 /// `sim`.
 pub(crate) const SHIPPED: &[&str] = &[
     "test",
     "--no-fail-fast",
+    AS_THE_DEMO,
     "--package=lockd",
     "--package=lockd-client",
     "--package=lockd-commit",
@@ -43,8 +47,12 @@ pub(crate) const WITHOUT_LOADTEST: &[&str] = SHIPPED.split_at(SHIPPED.len() - 1)
 /// The tests of the Rust client's optional features, which compile two versions of sqlx. In one
 /// command with [`SHIPPED`], these features would make cargo build the programs and their tests
 /// again.
-pub(crate) const CLIENT_FEATURES: &[&str] =
-    &["test", "--no-fail-fast", "--package=lockd-client-tests"];
+pub(crate) const CLIENT_FEATURES: &[&str] = &[
+    "test",
+    "--no-fail-fast",
+    AS_THE_DEMO,
+    "--package=lockd-client-tests",
+];
 
 /// The packages with simulators and models, which are built with planted bugs. Optimising them
 /// takes less time than it saves.
@@ -86,7 +94,7 @@ pub(crate) fn selection_for(package: &str) -> Result<Vec<&'static str>, Failure>
     let name = |word: &&'static str| word.strip_prefix("--package=");
     let is_wanted = |word: &&'static str| name(word) == Some(package);
     if let Some(own) = SHIPPED.iter().copied().find(is_wanted) {
-        return Ok([["test", own], SHARED_FEATURES].concat());
+        return Ok([&["test", AS_THE_DEMO, own][..], &SHARED_FEATURES].concat());
     }
     for suite in [CLIENT_FEATURES, SIMULATED] {
         if suite.iter().any(is_wanted) {
@@ -216,7 +224,12 @@ impl Suite {
             )));
         }
         let arguments = [tests.filters, options].concat();
-        step::run_tests(&mut self.end_to_end(tests)?.command(&arguments, variables))
+        step::all(self.end_to_end(tests).map(
+            |program| match program.names(&arguments)?.is_empty() {
+                true => Ok(()),
+                false => step::run_tests(&mut program.command(&arguments, variables)),
+            },
+        ))
     }
 
     /// Runs the tests that these harness `arguments` select, and fails if there is none.
@@ -242,12 +255,12 @@ impl Suite {
 
     /// Returns the full names of `tests`, including ignored ones.
     pub(crate) fn names(&self, tests: &Tests) -> Result<Vec<String>, Failure> {
-        self.end_to_end(tests)?.names(tests.filters)
+        let names = self.end_to_end(tests).map(|it| it.names(tests.filters));
+        Ok(names.collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    fn end_to_end(&self, tests: &Tests) -> Result<&Program, Failure> {
-        let program = self.0.iter().find(|program| program.has(tests.package));
-        program.ok_or_else(|| Failure(format!("{} has no end-to-end tests", tests.package)))
+    fn end_to_end(&self, tests: &Tests) -> impl Iterator<Item = &Program> {
+        self.0.iter().filter(|program| program.has(tests.package))
     }
 }
 
@@ -274,11 +287,9 @@ impl Program {
         (message["profile"]["test"] == true).then_some(program)
     }
 
-    /// Whether this program has the end-to-end tests of `package`. Those of `paxos` run whole
-    /// cells of replicas.
+    /// Whether this program has end-to-end tests of `package`.
     fn has(&self, package: &str) -> bool {
-        matches!(&*self.selector, "--test=end_to_end" | "--test=replicas")
-            && self.package == package
+        targets::END_TO_END.contains(&&*self.selector) && self.package == package
     }
 
     fn would_run_a_test(&self, arguments: &[&str]) -> Result<bool, Failure> {

@@ -4,12 +4,27 @@
 //! even make cargo ignore a `--test` in the same command.
 
 /// Each such target, after its package.
-const OPT_IN: [[&str; 2]; 5] = [
+const OPT_IN: [[&str; 2]; 9] = [
     ["--package=gateway", "--test=end_to_end"],
+    ["--package=gateway", "--test=http"],
+    ["--package=gateway", "--test=mysql"],
+    ["--package=gateway", "--test=postgres"],
+    ["--package=gateway", "--test=redis"],
     ["--package=lockd", "--test=end_to_end"],
     ["--package=lockd-core", "--test=lease_model"],
     ["--package=lockd-fence", "--test=fence_model"],
     ["--package=paxos", "--test=model"],
+];
+
+/// The targets with end-to-end tests. The gateway has one for each backend too, and the tests of
+/// `paxos` run whole cells of replicas.
+pub(crate) const END_TO_END: [&str; 6] = [
+    "--test=end_to_end",
+    "--test=http",
+    "--test=mysql",
+    "--test=postgres",
+    "--test=redis",
+    "--test=replicas",
 ];
 
 /// The options of two commands that together select every target.
@@ -26,6 +41,7 @@ pub(crate) fn omitted_from(command: &[&str]) -> Vec<&'static str> {
         .iter()
         .filter(|[package, _]| command.contains(package));
     let mut options = Vec::from_iter(own.map(|[_, target]| *target));
+    options.sort_unstable();
     options.dedup();
     options
 }

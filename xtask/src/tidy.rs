@@ -3,6 +3,7 @@
 //! The check reads sources as text and builds nothing, so it works on a tree that does not compile.
 //! It also runs as a test.
 
+mod backends;
 mod dependencies;
 mod lines;
 pub(crate) mod links;
@@ -78,6 +79,7 @@ fn check(root: &Path) -> Result<(usize, Vec<Finding>), Failure> {
         let text = std::fs::read_to_string(file)
             .map_err(|error| Failure(format!("cannot read {path}: {error}")))?;
         let source = Source { path, text };
+        backends::check(&source, &mut findings);
         lines::check(&source, &mut findings);
         links::check_comments(root, &source, &mut findings);
     }

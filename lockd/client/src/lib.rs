@@ -43,6 +43,7 @@
 //! use lockd_client::Client;
 //!
 //! /// `database` is connected to the gateway's port.
+//! # #[cfg(feature = "tokio-postgres")]
 //! async fn ship(client: &Client, database: &mut tokio_postgres::Client) -> anyhow::Result<()> {
 //!     let guard = client.lock("orders/42").await?;
 //!

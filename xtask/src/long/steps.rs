@@ -53,7 +53,7 @@ pub(super) fn try_new_seeds(root: &Path, variables: &Variables) -> Result<(), Fa
         format!("--package=loadtest --features=sim -- sim --seed={first} --count=5000"),
     ];
     all(searches.map(|search| {
-        let mut command = vec!["run"];
+        let mut command = vec!["run", "--profile=test"];
         command.extend(SIMULATED.iter().filter(|it| it.starts_with("--config=")));
         command.extend(search.split(' '));
         run_cargo(root, &command, variables)
@@ -77,7 +77,11 @@ pub(crate) fn test_packages(arguments: &DistArgs, variables: &Variables) -> Resu
 }
 
 pub(super) fn converse(root: &Path, variables: &Variables) -> Result<(), Failure> {
-    let targets = [("--lib", "100000"), ("--test=end_to_end", CONVERSATIONS)];
+    let targets = [
+        ("--lib", "100000"),
+        ("--test=postgres", CONVERSATIONS),
+        ("--test=mysql", CONVERSATIONS),
+    ];
     all(targets.map(|(target, count)| {
         let variables = [variables, &[("CONVERSATIONS", count.into())]].concat();
         let step = [SHIPPED, &[target, "--", "conversations::"]].concat();
@@ -111,7 +115,8 @@ pub(super) fn try_s3(root: &Path, variables: &Variables) -> Result<(), Failure> 
 
 pub(super) fn test_upgrades(root: &Path, variables: &Variables) -> Result<(), Failure> {
     let released = released::provide(root, released::PREVIOUS)?;
-    let step = [SHIPPED, &["--test=end_to_end", "--", "--ignored", UPGRADES]].concat();
+    let targets = ["--test=end_to_end", "--test=postgres", "--test=mysql"];
+    let step = [SHIPPED, &targets, &["--", "--ignored", UPGRADES]].concat();
     run_cargo(root, &step, &[variables, &[released]].concat())
 }
 

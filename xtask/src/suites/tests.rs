@@ -96,14 +96,26 @@ fn the_commands_of_xtask_share_one_build() {
     for command in [WITHOUT_LOADTEST, PROGRAMS, &["run", "--package=xtask"]] {
         assert_is_part_of(&shipped, command);
     }
-    for package in ["lockd", "lockd-client", "gateway", "loadtest"] {
+    for package in [
+        "lockd",
+        "lockd-client",
+        "gateway",
+        "gateway-redis",
+        "loadtest",
+    ] {
         assert_is_part_of(&shipped, &selection_for(package).unwrap());
     }
 }
 
 #[test]
 fn the_commands_of_the_first_pages_share_the_build_of_the_tests() {
-    let shipped = units(SHIPPED);
+    let (mut shipped, demo) = (units(SHIPPED), units(&["run", "--package=demo"]));
+    // The demo's copy of this small crate has no drivers.
+    shipped.extend(
+        demo.iter()
+            .filter(|it| it.starts_with("lockd-testbed "))
+            .cloned(),
+    );
     for page in ["README.md", "docs/guide.md"] {
         let text = std::fs::read_to_string(workspace_root().join(page)).unwrap();
         let text = text.replace(" -p ", " --package=");
@@ -115,8 +127,30 @@ fn the_commands_of_the_first_pages_share_the_build_of_the_tests() {
         assert!(!builds.is_empty(), "{page} builds nothing");
         for command in builds {
             assert!(!command.contains(&"--release"), "{page}: {command:?}");
-            assert_is_part_of(&shipped, &command);
+            if command.contains(&"--package=gateway") {
+                // Only a crate that ships could give the drivers the features of the tests here.
+                assert!(demo.is_subset(&units(&command)), "{page}: {command:?}");
+            } else {
+                assert_is_part_of(&shipped, &command);
+            }
         }
+    }
+}
+
+#[test]
+fn the_demo_compiles_no_driver_and_no_exporter() {
+    let demo = tree(&["--package=demo", "--edges=no-dev"]);
+    assert!(demo.contains("gateway-core v"));
+    for word in [
+        "postgres",
+        "mysql",
+        "sqlx",
+        "redis",
+        "otlp",
+        "opentelemetry",
+    ] {
+        let mut names = demo.lines().filter_map(|line| line.split_once(' '));
+        assert_eq!(names.find(|(name, _)| name.contains(word)), None);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Which package of the workspace may depend on which: `paxos` knows nothing of locks, `lockd`
-//! nothing of the gateway, and nothing but the load test knows them all.
+//! nothing of the gateway, the gateway's core nothing of its backends, and nothing but the load
+//! test knows them all.
 
 use std::path::Path;
 use std::process::Command;
@@ -225,6 +226,7 @@ const ALLOWED: &[Allowed] = &[
             "gateway-redis",
             "gateway-mysql",
             "gateway-postgres",
+            "lockd-features",
             "lockd-harness",
             "lockd-models",
             "lockd-testbed",
@@ -365,6 +367,19 @@ mod tests {
         assert_eq!(with(None).len(), 1);
         let paxos = findings(&[("paxos", &[("lockd", Some("dev"))]), ("lockd", &[])]);
         assert_eq!(paxos.len(), 1);
+    }
+
+    #[test]
+    fn neither_the_core_nor_a_backend_may_use_another_backend() {
+        let backends = ["http", "mysql", "postgres", "redis"].map(|it| format!("gateway-{it}"));
+        for user in backends.iter().map(String::as_str).chain(["gateway-core"]) {
+            for backend in backends.iter().filter(|it| *it != user) {
+                for kind in [None, Some("dev")] {
+                    let found = findings(&[(user, &[(backend, kind)]), (backend, &[])]);
+                    assert_eq!(found.len(), 1, "{user} on {backend}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -14,7 +14,8 @@ mod all_of;
 mod any_of;
 #[path = "../../examples/blocking.rs"]
 mod blocking;
-// This example is only compiled here, not run, because it needs a gateway.
+// Only clippy compiles this example here. It needs a gateway, and a feature that the programs lack.
+#[cfg(feature = "tokio-postgres")]
 #[path = "../../examples/fenced_transaction.rs"]
 mod fenced_transaction;
 #[path = "../../examples/leader_election.rs"]
