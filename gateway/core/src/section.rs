@@ -83,10 +83,10 @@ pub trait Section: Any + Debug + Send + Sync + Value {
         self.remote().map(|it| it.tls).unwrap_or_default()
     }
 
-    /// Lists the sections that leave their TLS mode to the gateway, each with the resulting mode.
-    fn default_tls(&self) -> Vec<(&'static str, UpstreamTls)> {
-        let remote = self.remote().filter(|it| it.tls_is_default);
-        Vec::from_iter(remote.map(|it| (self.kind().name, it.tls)))
+    /// Lists the sections that leave their TLS mode to the gateway, and whose servers it may verify.
+    fn default_tls(&self) -> Vec<&'static str> {
+        let is_default = self.remote().is_some_and(|it| it.tls_is_default);
+        Vec::from_iter(is_default.then_some(self.kind().name))
     }
 
     /// Lists the servers whose certificates the gateway may verify.

@@ -107,10 +107,12 @@ impl Section for PostgresConfig {
         by_tcp.map(|(_, tls)| tls).max().unwrap_or_default()
     }
 
-    fn default_tls(&self) -> Vec<(&'static str, UpstreamTls)> {
+    fn default_tls(&self) -> Vec<&'static str> {
         let server = self.tls_is_default.then_some((KIND.name, self.tls));
         let pooler = self.pooler.as_ref().filter(|it| it.tls_is_default);
-        Vec::from_iter(server.into_iter().chain(pooler.map(|it| (POOLER, it.tls))))
+        let both = server.into_iter().chain(pooler.map(|it| (POOLER, it.tls)));
+        let verified = both.filter(|(_, tls)| *tls != UpstreamTls::Disable);
+        verified.map(|(name, _)| name).collect()
     }
 
     fn tls_hosts(&self) -> Boxed<'_, Vec<Host>> {

@@ -76,7 +76,7 @@ impl Config {
     /// Fails if a gateway at `listen`, with this mode towards its server, must state `required`
     /// and does not. The file shows neither the address of an inherited socket, nor the mode of the
     /// nodes that a Sentinel names.
-    pub(crate) fn require_stated_tls(
+    pub fn require_stated_tls(
         &self,
         listen: &Address,
         mode: UpstreamTls,
@@ -116,12 +116,11 @@ impl Config {
 
     /// Names the line that a gateway without any TLS lacks, so that one edit mends its file.
     fn plain_server_advice(&self) -> String {
-        let mut verified = self.upstream.default_tls();
-        verified.retain(|(_, tls)| *tls != UpstreamTls::Disable);
-        if verified.is_empty() {
+        let sections = self.upstream.default_tls();
+        if sections.is_empty() {
             return String::new();
         }
-        let section = kind::in_words(verified.into_iter().map(|(name, _)| name));
+        let section = kind::in_words(sections.into_iter());
         format!("\nIf the server has no TLS, add this to {section} instead:\ntls = \"disable\"")
     }
 }

@@ -130,6 +130,14 @@ fn a_reachable_gateway_without_tls_states_only_that_for_a_remote_server() {
 }
 
 #[test]
+fn local_sentinels_of_remote_nodes_get_the_advice_for_a_server_without_tls() {
+    let config = config("0.0.0.0:1", &SENTINEL.replace("HOST", "localhost")).unwrap();
+    let error = config.require_stated_tls(&config.listen, VerifyFull);
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains("add this to [redis] instead"), "{error}");
+}
+
+#[test]
 fn requiring_tls_needs_a_certificate() {
     for keys in ["", "required = true", "key = 'k'\nrequired = false"] {
         let error = config("1", &format!("{STORE}[tls]\n{keys}")).unwrap_err();
