@@ -173,6 +173,21 @@ fn errors_never_quote_a_secret() {
 }
 
 #[test]
+fn a_secret_in_place_of_a_section_is_not_quoted() {
+    for line in [
+        "postgres = 'postgres://gw:4711@db/shop'",
+        "mysql = { user = 'gw', password = 4711 }",
+    ] {
+        let error = parse(&format!("listen = '1'\n{line}")).unwrap_err();
+        let error = error.to_string();
+        assert!(
+            error.contains("line 2") && !error.contains("4711"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn rules_are_limited_in_number_and_one_to_a_table() {
     let rule = "[[guard]]\ntable = \"public.orders\"\nlock = \"a\"\n";
     let twice = format!("{POSTGRES}\n{rule}");

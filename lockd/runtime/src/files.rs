@@ -108,9 +108,13 @@ fn explain(text: &str, error: &toml::de::Error) -> String {
         Some(key) => format!("line {number}, `{key}`"),
         None => format!("line {number}"),
     };
+    // Under any key, a value of the wrong type may be a URL, or a table with a password.
+    let quotes_secret =
+        message.starts_with("invalid ") && (line.contains("://") || is_secret(line));
+    let hides_value = key.is_some_and(is_secret) || quotes_secret;
     let message = match message.rfind("expected") {
-        Some(at) if key.is_some_and(is_secret) => message[at..].to_owned(),
-        None if key.is_some_and(is_secret) => "its value cannot be read".to_owned(),
+        Some(at) if hides_value => message[at..].to_owned(),
+        None if hides_value => "its value cannot be read".to_owned(),
         _ => message,
     };
     match remedy(line, &message) {
