@@ -184,7 +184,7 @@ fn with_alternative(Failure(reason): Failure) -> Failure {
     ))
 }
 
-/// Runs the PostgreSQL backend's unit test that is ignored because a plain `cargo test` must not need libpq.
+/// Runs the unit test that is ignored because a plain `cargo test` must not need libpq.
 fn compare_with_libpq(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
     let library = shipped.only(|it| it.package == "gateway/postgres" && it.selector == "--lib");
     library.run_matching(&["--ignored", "parameters::libpq::"], variables)

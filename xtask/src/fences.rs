@@ -4,6 +4,7 @@
 //! they would otherwise flood every search for the fence's SQL.
 
 use std::fs;
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -71,9 +72,13 @@ impl Fences {
                 format!("added {}\n", add(&archive, &gateway)?.join(" and "))
             }
         };
-        // A reader such as `head` may close the pipe early.
-        let _ = std::io::copy(&mut text.as_bytes(), &mut std::io::stdout());
-        Ok(())
+        match std::io::stdout().write_all(text.as_bytes()) {
+            // A reader such as `head` may close the pipe early.
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+                Err(Failure(format!("cannot print: {error}")))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -89,7 +94,11 @@ fn output(command: &mut Command) -> Result<String, Failure> {
         Ok(done) if done.status.success() => {
             return Ok(String::from_utf8_lossy(&done.stdout).into_owned());
         }
-        Ok(done) => String::from_utf8_lossy(&done.stderr).trim().to_owned(),
+        Ok(done) => format!(
+            "{}. {}",
+            done.status,
+            String::from_utf8_lossy(&done.stderr).trim()
+        ),
         Err(error) => error.to_string(),
     };
     let program = command.get_program().display();

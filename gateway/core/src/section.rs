@@ -83,7 +83,7 @@ pub trait Section: Any + Debug + Send + Sync + Value {
         self.remote().map(|it| it.tls).unwrap_or_default()
     }
 
-    /// Lists the sections that leave their TLS mode to the gateway, and whose servers it may verify.
+    /// Lists the sections that leave their TLS mode to the gateway, and may be verified.
     fn default_tls(&self) -> Vec<&'static str> {
         let is_default = self.remote().is_some_and(|it| it.tls_is_default);
         Vec::from_iter(is_default.then_some(self.kind().name))

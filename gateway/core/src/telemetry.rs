@@ -14,6 +14,7 @@ mod carriers;
 pub mod certificates;
 mod client;
 pub(crate) mod endpoint;
+pub mod failover;
 mod fence;
 mod fenced_out;
 pub mod findings;

@@ -1,4 +1,4 @@
-//! Fuzz target `http_head`, defined in `gateway::fuzz`.
+//! Fuzz target `http_head`, found through `gateway::fuzz`.
 
 #![no_main]
 

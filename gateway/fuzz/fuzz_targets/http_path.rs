@@ -1,4 +1,4 @@
-//! Fuzz target `http_path`, defined in `gateway::fuzz`.
+//! Fuzz target `http_path`, found through `gateway::fuzz`.
 
 #![no_main]
 

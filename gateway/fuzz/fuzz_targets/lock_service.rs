@@ -1,4 +1,4 @@
-//! Fuzz target `lock_service`, defined in `gateway::fuzz`.
+//! Fuzz target `lock_service`, found through `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzz target `mysql_answer`, defined in `gateway::fuzz`.
+//! Fuzz target `mysql_answer`, found through `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzz target `mysql_dialog`, defined in `gateway::fuzz`.
+//! Fuzz target `mysql_dialog`, found through `gateway::fuzz`.
 
 #![no_main]
 

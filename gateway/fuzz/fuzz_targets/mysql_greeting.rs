@@ -1,4 +1,4 @@
-//! Fuzz target `mysql_greeting`, defined in `gateway::fuzz`.
+//! Fuzz target `mysql_greeting`, found through `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzz target `mysql_statement`, defined in `gateway::fuzz`.
+//! Fuzz target `mysql_statement`, found through `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzz target `postgres_dialog`, defined in `gateway::fuzz`.
+//! Fuzz target `postgres_dialog`, found through `gateway::fuzz`.
 
 #![no_main]
 

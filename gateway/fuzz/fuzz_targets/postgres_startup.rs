@@ -1,4 +1,4 @@
-//! Fuzz target `postgres_startup`, defined in `gateway::fuzz`.
+//! Fuzz target `postgres_startup`, found through `gateway::fuzz`.
 
 #![no_main]
 

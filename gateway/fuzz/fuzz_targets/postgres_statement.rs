@@ -1,4 +1,4 @@
-//! Fuzz target `postgres_statement`, defined in `gateway::fuzz`.
+//! Fuzz target `postgres_statement`, found through `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzz target `redis_client`, defined in `gateway::fuzz`.
+//! Fuzz target `redis_client`, found through `gateway::fuzz`.
 
 #![no_main]
 

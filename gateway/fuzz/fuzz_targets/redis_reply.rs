@@ -1,4 +1,4 @@
-//! Fuzz target `redis_reply`, defined in `gateway::fuzz`.
+//! Fuzz target `redis_reply`, found through `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzz target `redis_server`, defined in `gateway::fuzz`.
+//! Fuzz target `redis_server`, found through `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzz target `server_url`, defined in `gateway::fuzz`.
+//! Fuzz target `server_url`, found through `gateway::fuzz`.
 
 #![no_main]
 

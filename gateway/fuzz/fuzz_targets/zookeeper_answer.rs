@@ -1,4 +1,4 @@
-//! Fuzz target `zookeeper_answer`, defined in `gateway::fuzz`.
+//! Fuzz target `zookeeper_answer`, found through `gateway::fuzz`.
 
 #![no_main]
 

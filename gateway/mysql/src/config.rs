@@ -49,7 +49,7 @@ pub struct MysqlConfig {
     pub ca: Option<PathBuf>,
     /// Client certificate of the gateway's own logins. Clients' sessions never use it.
     pub identity: Option<TlsFiles>,
-    /// Copy of [`Config::requires_tls`](gateway_core::config::Config::requires_tls), for `gateway check`.
+    /// Copy of [`Context::requires_tls`], for `gateway check`.
     pub clients_need_tls: bool,
     /// Whether accounts that can switch the fence off may log in through the gateway.
     pub allow_superusers: bool,

@@ -1,15 +1,15 @@
 //! MariaDB behind the gateway, with its fence.
 //!
-//! A session's bytes are relayed unchanged, one upstream connection per client connection. The
-//! gateway watches only for a ticket being presented, and then registers the session under that
+//! Each client connection has one connection to the server, and the relay follows its transactions.
+//! When the client presents a ticket, the gateway registers the session under that
 //! ticket, over its own connections. A successor is admitted only when that registration has been
 //! released or its connection is gone (`sql/binding.sql`), and a trigger on each guarded table
 //! refuses writers without a current one. A paused or killed gateway can do no harm, provided that
 //! it keeps two rules: input after a ticket is held until the ticket is registered, and a
 //! registration is released only when its session is idle and has no uncommitted work under it.
 //!
-//! From the outside in: [`Gateway`] accepts connections, and `login` connects them to the server
-//! using the parsers in `handshake`. `relay` is the state machine of a session, which keeps those
+//! From the outside in: [`Gateway`] accepts connections, and `authentication` connects them to the
+//! server, using `handshake`. `relay` is the state machine of a session, which keeps those
 //! two rules; it reads the packets of both sides with `command` and `response`. Its shell presents
 //! tickets to the fence through `session` and [`admin`]. The files in `sql/` are the fence
 //! itself, which `script` and `guard` assemble for [`install`].

@@ -83,7 +83,7 @@ pub struct PostgresConfig {
     pub ca: Option<PathBuf>,
     /// Client certificate of the gateway's own logins. Clients' sessions never use it.
     pub identity: Option<TlsFiles>,
-    /// Copy of [`Config::requires_tls`](gateway_core::config::Config::requires_tls), for `gateway check`.
+    /// Copy of [`Context::requires_tls`], for `gateway check`.
     pub clients_need_tls: bool,
     /// Whether the gateway's own logins are bound to the server's certificate.
     pub channel_binding: ChannelBinding,

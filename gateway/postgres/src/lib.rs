@@ -25,8 +25,8 @@
 //!
 //! # How to read the code
 //!
-//! From the outside in: [`Gateway`] accepts connections, and `startup` and `login` connect them to
-//! the server. `relay` is the session's protocol without I/O, and `relay::shell` moves its bytes.
+//! From the outside in: [`Gateway`] accepts connections, and [`wire`] connects them to the
+//! server. `relay` is the session's protocol without I/O, and `relay::shell` moves its bytes.
 //! `session` presents tickets through `admitting` and `admin`. `sql/fence.sql` is the fence itself;
 //! `sql/batches.sql` has the usual case of an admission, and `sql/sweep.sql` removes old marks.
 

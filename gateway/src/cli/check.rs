@@ -7,7 +7,7 @@ use gateway_core::net::listen::Address;
 use gateway_core::net::topology;
 use gateway_core::process::{self, ServeError};
 use gateway_core::telemetry::findings::{Finding, Severity};
-use gateway_core::telemetry::{advice, certificates};
+use gateway_core::telemetry::{advice, certificates, failover};
 use gateway_mysql::config::MysqlConfig;
 use gateway_postgres as postgres;
 use gateway_postgres::config::PostgresConfig;
@@ -54,7 +54,7 @@ pub(super) fn run_loaded(
     findings.extend(foreign_marks::finding(&config));
     findings.extend(runtime()?.block_on(process::cells::finding(&config, None)));
     findings.extend(runtime()?.block_on(process::server_certificates::findings(&config)));
-    findings.extend(runtime()?.block_on(topology::failover_note(&config)));
+    findings.extend(runtime()?.block_on(failover::failover_note(&config)));
     findings.extend(of_config);
     amend(&mut findings);
     print_findings(&findings);

@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use gateway_core::config::{Config, Policy};
-use gateway_core::net::topology;
 use gateway_core::process::server_certificates::require_verified;
 use gateway_core::rules::TableRule;
-use gateway_core::telemetry::advice;
 use gateway_core::telemetry::findings::Finding;
+use gateway_core::telemetry::{advice, failover};
 use gateway_mysql as mysql;
 use gateway_postgres as postgres;
 use gateway_postgres::config::PostgresConfig;
@@ -33,7 +32,7 @@ pub(super) fn run(
     let note_other_cells = || print_other_cells(&config, admin);
     let note_failover = |is_upgrade: bool| -> Result<(), Failure> {
         if is_upgrade {
-            let note = runtime()?.block_on(topology::upgrade_note(&config));
+            let note = runtime()?.block_on(failover::upgrade_note(&config));
             print_findings(note.as_slice());
         }
         Ok(())

@@ -13,7 +13,7 @@ use crate::template::Template;
 ///
 /// ```sh
 /// LOCKD_MYSQLD=/usr/sbin/mysqld \
-///   cargo test -p gateway --test end_to_end mysql:: -- --test-threads 1
+///   cargo test -p gateway --test mysql mysql:: -- --test-threads 1
 /// ```
 pub const MYSQL_PROGRAM: &str = "LOCKD_MYSQLD";
 

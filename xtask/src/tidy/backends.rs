@@ -1,8 +1,8 @@
 //! Keeps the gateway's core free of knowledge about any one database.
 //!
 //! `dependencies` keeps the backends' crates out of it. This check also finds their names in its
-//! code and messages. Comments and tests may give them as examples. HTTP is no such name, because
-//! the core itself speaks it for its store and its monitoring.
+//! code and messages. Comment lines and tests may give them as examples. HTTP is no such name,
+//! because the core itself speaks it for its store and its monitoring.
 
 use super::{Finding, Source};
 
@@ -14,11 +14,12 @@ pub(super) fn check(source: &Source, findings: &mut Vec<Finding>) {
     if !source.path.starts_with(CORE) || source.path.ends_with("tests.rs") {
         return;
     }
-    let code = source.text.lines().take_while(|it| *it != "mod tests {");
-    for (index, line) in code.enumerate() {
+    let mut is_test = false;
+    for (index, line) in source.text.lines().enumerate() {
+        is_test = line == "mod tests {" || (is_test && line != "}");
         let lower = line.trim_start().to_lowercase();
         if let Some(name) = NAMES.iter().find(|name| lower.contains(**name))
-            && !lower.starts_with("//")
+            && !(is_test || lower.starts_with("//"))
         {
             findings.push(Finding {
                 path: source.path.clone(),
@@ -38,13 +39,13 @@ mod tests {
 
     #[test]
     fn a_backend_is_found_only_in_the_code_of_the_core() {
-        let text = "/// As in Redis.\nif is_MySQL {}\nmod tests {\n    postgres();\n}";
+        let text = "/// As in Redis.\nif is_MySQL {}\nmod tests {\n    postgres();\n}\nredis();";
         let lines = |path: &str| {
             let (path, text, mut findings) = (path.to_owned(), text.to_owned(), Vec::new());
             check(&Source { path, text }, &mut findings);
             Vec::from_iter(findings.iter().map(|it| it.line))
         };
-        assert_eq!(lines("gateway/core/src/net.rs"), [2]);
+        assert_eq!(lines("gateway/core/src/net.rs"), [2, 6]);
         assert_eq!(lines("gateway/mysql/src/lib.rs"), [0; 0]);
     }
 }

@@ -15,7 +15,6 @@ mod candidate;
 mod choice;
 mod failover;
 mod listing;
-mod note;
 mod primary;
 mod primary_probe;
 mod reachability;
@@ -26,9 +25,9 @@ mod survey;
 use std::sync::Arc;
 
 pub use self::choice::{Choice, Found};
+pub(crate) use self::failover::Failover;
 pub use self::failover::Replicas;
 pub(crate) use self::listing::Listed;
-pub use self::note::{failover_note, upgrade_note};
 pub use self::primary::Primary;
 pub(crate) use self::primary_probe::PrimaryProbe;
 pub use self::survey::{Survey, addresses};

@@ -222,7 +222,8 @@ async fn a_reset_and_a_change_of_user_take_a_transactions_tickets_away() {
     assert!(run(&mut app, "update orders set v = 'v'").await.is_err());
 }
 
-tests!(Mysql => gateway_fixtures::scenarios::start_up_tickets: logins_are_relayed_and_may_carry_a_ticket);
+tests!(Mysql => gateway_fixtures::scenarios::start_up_tickets:
+    logins_are_relayed_and_may_carry_a_ticket);
 
 #[tokio::test]
 async fn accounts_with_rights_on_the_fence_are_refused() {

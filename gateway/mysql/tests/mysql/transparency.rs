@@ -1,13 +1,13 @@
 //! MariaDB responds through the gateway as it does directly. Checked with its own test suite, with
 //! the suites of drivers, and with drivers that present a ticket.
 //!
-//! Suites and drivers are not run by default (see `common::suite`); the manual lists
+//! Suites and drivers are not run by default (see `fixtures/src/suite.rs`); the manual lists
 //! every difference. `relay` compares responses byte for byte. With Debian's `mariadb-test` and
 //! `mariadb-test-data`; without `MTR_TESTS` all of the suite is run:
 //!
 //! ```sh
 //! MTR_TESTS="alias func_in metadata" \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture \
+//!   cargo test -p gateway --test mysql -- --ignored --nocapture \
 //!   mysql::transparency::server_suite
 //! SUITE='cd PyMySQL &&
 //!   mariadb -h 127.0.0.1 -P $MYSQL_PORT -u root \
@@ -15,7 +15,7 @@
 //!   one="\"host\":\"127.0.0.1\",\"port\":$MYSQL_PORT,\"user\":\"root\",\"password\":\"\"" &&
 //!   echo "[{$one,\"database\":\"test1\",\"local_infile\":true},{$one,\"database\":\"test2\"}]" \
 //!     > pymysql/tests/databases.json && python -m pytest -q -rfE pymysql/tests' \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture --exact \
+//!   cargo test -p gateway --test mysql -- --ignored --nocapture --exact \
 //!   mysql::transparency::driver_suite_has_equal_results_via_the_gateway
 //! ```
 //!

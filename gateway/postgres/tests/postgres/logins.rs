@@ -22,7 +22,8 @@ use crate::postgres::schema::run;
 /// The advice for a login that fails in channel binding.
 const REMEDY: &str = "channel_binding=disable";
 
-tests!(Postgres => gateway_fixtures::scenarios::start_up_tickets: logins_are_relayed_and_may_carry_a_ticket);
+tests!(Postgres => gateway_fixtures::scenarios::start_up_tickets:
+    logins_are_relayed_and_may_carry_a_ticket);
 
 fn psql(bed: &Bed, address: SocketAddr, extra: &str, sql: &[&str]) -> (bool, String) {
     let mut command = Command::new(lockd_testbed::postgres::programs().unwrap().join("psql"));

@@ -244,4 +244,5 @@ async fn an_empty_start_up_ticket_is_refused() {
     assert!(refusal.unwrap().contains("FN005"));
 }
 
-tests!(Postgres => gateway_fixtures::scenarios::start_up_tickets: the_key_fence_connections_has_no_effect);
+tests!(Postgres => gateway_fixtures::scenarios::start_up_tickets:
+    the_key_fence_connections_has_no_effect);

@@ -1,7 +1,7 @@
 //! PostgreSQL responds through the gateway as it does directly. Checked byte for byte for each kind
 //! of exchange, with third-party test suites, and with drivers.
 //!
-//! Suites and drivers are not run by default (see `common::suite`); the manual lists
+//! Suites and drivers are not run by default (see `fixtures/src/suite.rs`); the manual lists
 //! every difference. PostgreSQL's own suites need the sources of the installed version, built where
 //! the server's user may read them (on Debian `apt-get source postgresql-15`):
 //!
@@ -11,7 +11,7 @@
 //! make -C src/test/regress && make -C src/test/isolation
 //! cd -
 //! POSTGRES_SOURCE=$PWD/postgresql-15.18 \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture --test-threads 1 \
+//!   cargo test -p gateway --test postgres -- --ignored --nocapture --test-threads 1 \
 //!   regression_suite isolation_suite
 //! ```
 //!
@@ -25,7 +25,7 @@
 //! sed -i "s/database='postgres'/database='regression'/" suite/tests/*.py
 //! others='type_cache_invalidation_in_pool or basetypes_of_domains or on_large_db'
 //! SUITE="cd $PWD/suite && python -m pytest -q -rfE tests -k 'not ($others)'" \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture --exact \
+//!   cargo test -p gateway --test postgres -- --ignored --nocapture --exact \
 //!   postgres::transparency::driver_suite_has_equal_results_via_the_gateway
 //! ```
 //!

@@ -1,7 +1,7 @@
 //! Redis responds through the gateway as it does directly. Checked with Redis' own test suite, with
 //! a driver's suite, and with drivers.
 //!
-//! Suites and drivers are not run by default (see `common::suite`); the manual lists
+//! Suites and drivers are not run by default (see `fixtures/src/suite.rs`); the manual lists
 //! every difference. With Tcl and the sources of the installed version, unbuilt (`apt-get source
 //! redis`):
 //!
@@ -10,7 +10,7 @@
 //! sed -i '/^ *if {!$deferred} {/i if {[regexp -nocase {xread|subscr|exec} $method]} {after 50}' \
 //!   redis-7.0.15/tests/support/redis.tcl
 //! REDIS_SOURCE=$PWD/redis-7.0.15 \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture \
+//!   cargo test -p gateway --test redis -- --ignored --nocapture \
 //!   redis::transparency::server_suite
 //! ```
 //!
@@ -28,7 +28,7 @@
 //!     --redis-url=redis://$REDIS_HOST:$REDIS_PORT/0 \
 //!     test_commands.py test_pipeline.py test_pubsub.py test_connection_pool.py \
 //!     test_scripting.py test_lock.py test_encoding.py test_monitor.py' \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture \
+//!   cargo test -p gateway --test redis -- --ignored --nocapture \
 //!   redis::transparency::driver_suite
 //! ```
 

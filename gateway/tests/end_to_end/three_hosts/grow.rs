@@ -1,6 +1,6 @@
 //! Runs the recipes of `docs/operate/grow.md` on the production page's hosts, with a real systemd
 //! and the packages' units and scripts. `postgres/administration.rs` runs the copy from a dump,
-//! and `common/production.rs` the separate gateways.
+//! and the fixtures' `production` the separate gateways.
 
 use std::fs;
 

@@ -47,7 +47,7 @@ impl Replicas {
 
 /// The reason for which `failover` is on or off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Failover {
+pub(crate) enum Failover {
     /// The configuration turns it off, the server is Redis, or no server has answered yet.
     #[default]
     Disabled,
@@ -78,7 +78,7 @@ impl Failover {
     }
 
     /// States the decision and its reason, for the operator.
-    pub(super) fn in_words(self) -> String {
+    pub(crate) fn in_words(self) -> String {
         let reason = match self {
             Failover::Disabled | Failover::Enabled => "the configuration says so",
             Failover::SeveralServers => "`host` names several servers",

@@ -167,7 +167,7 @@ impl Survey {
 
     /// Decides about `failover`, or returns `None` if that takes an answer which no server has
     /// given. `has_had_replica` is the memory of earlier probes.
-    pub(super) fn failover(&self, has_had_replica: bool) -> Option<Failover> {
+    pub(crate) fn failover(&self, has_had_replica: bool) -> Option<Failover> {
         Some(match self.failover {
             Some(true) => Failover::Enabled,
             Some(false) => Failover::Disabled,

@@ -1,9 +1,8 @@
 //! Tells the operator of a single SQL server about the default of `failover`: how to avoid its
 //! cost, and when an upgrade has turned it off.
 
-use super::Survey;
-use super::failover::Failover;
 use crate::config::Config;
+use crate::net::topology::{Failover, Survey};
 use crate::telemetry::findings::Finding;
 
 /// Returns a note if only the server's own state turns `failover` on.
