@@ -69,7 +69,10 @@ impl Fences {
                     Some(program) => program,
                     None => workshop::build_gateway()?,
                 };
-                format!("added {}\n", add(&archive, &gateway)?.join(" and "))
+                format!(
+                    "added {}\n",
+                    add(&archive, &gateway, &workspace_root().join("target/fences"))?.join(" and ")
+                )
             }
         };
         match std::io::stdout().write_all(text.as_bytes()) {
@@ -122,8 +125,8 @@ fn script(archive: &Path, name: &str) -> Result<String, Failure> {
     output(tar("--extract", archive).args(["--to-stdout", &format!("{name}.sql")]))
 }
 
-/// Adds the scripts of a `gateway` program, and returns their names.
-fn add(archive: &Path, gateway: &Path) -> Result<Vec<String>, Failure> {
+/// Adds the scripts of a `gateway` program, and returns their names. `directory` is for the work.
+fn add(archive: &Path, gateway: &Path, directory: &Path) -> Result<Vec<String>, Failure> {
     let failed = |error| Failure(format!("cannot add to {}: {error}", archive.display()));
     let said = output(Command::new(gateway).arg("--version"))?;
     let Some(version) = said
@@ -141,9 +144,7 @@ fn add(archive: &Path, gateway: &Path) -> Result<Vec<String>, Failure> {
              version in the manifests first"
         )));
     }
-    // The new archive is written beside the old one, and replaces it in one step.
-    let directory = tempfile::tempdir_in(archive.with_file_name("")).map_err(failed)?;
-    let directory = directory.path();
+    fs::create_dir_all(directory).map_err(failed)?;
     output(tar("--extract", archive).current_dir(directory))?;
     for (name, (_, settings)) in added.iter().zip(SERVERS) {
         let config = directory.join("gateway.toml");
@@ -160,7 +161,7 @@ fn add(archive: &Path, gateway: &Path) -> Result<Vec<String>, Failure> {
     let mut create = tar("--create", &next);
     create.args(REPRODUCIBLE).current_dir(directory);
     output(create.args(all.iter().map(|name| format!("{name}.sql"))))?;
-    fs::rename(next, archive).map_err(failed)?;
+    fs::copy(next, archive).map_err(failed)?;
     Ok(added.into())
 }
 
@@ -173,21 +174,22 @@ mod tests {
     #[test]
     fn a_release_is_added_once_and_changes_no_other_script() {
         let dir = tempfile::tempdir().unwrap();
-        let [archive, gateway] = ["a.tar.xz", "gateway"].map(|name| dir.path().join(name));
+        let [archive, gateway, work] =
+            ["a.tar.xz", "gateway", "work"].map(|name| dir.path().join(name));
         let original = workspace_root().join(ARCHIVE);
         fs::copy(&original, &archive).unwrap();
         let program = "#!/bin/sh\n[ $1 = --version ] && echo gateway 9.9.9 commit || cat \"$5\"";
         fs::write(&gateway, program).unwrap();
         fs::set_permissions(&gateway, fs::Permissions::from_mode(0o755)).unwrap();
 
-        let added = add(&archive, &gateway).unwrap();
+        let added = add(&archive, &gateway, &work).unwrap();
         assert_eq!(added, ["postgres_9.9.9", "mysql_9.9.9"]);
         assert!(script(&archive, &added[1]).unwrap().contains("mysql.url"));
         for name in names(&original).unwrap() {
             let [before, after] = [&original, &archive].map(|it| script(it, &name).unwrap());
             assert!(before == after && before.contains("fence"), "{name}");
         }
-        let Failure(error) = add(&archive, &gateway).unwrap_err();
+        let Failure(error) = add(&archive, &gateway, &work).unwrap_err();
         assert!(error.contains("already has `postgres_9.9.9`"), "{error}");
         let Failure(error) = script(&archive, "redis_9.9.9").unwrap_err();
         assert!(error.contains("mysql_0.11.0"), "{error}");
