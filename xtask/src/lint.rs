@@ -52,7 +52,7 @@ pub(crate) fn check_documentation(variables: &Variables) -> Result<(), Failure> 
 fn check_scripts(root: &Path) -> Result<(), Failure> {
     let is_of_test = |it: &Path| {
         it.strip_prefix(root)
-            .is_ok_and(|it| it.iter().any(|it| it == "tests"))
+            .is_ok_and(|it| it.iter().any(|it| it == "tests" || it == "fixtures"))
     };
     let all = tidy::files_of(root, ".sh")?
         .into_iter()
