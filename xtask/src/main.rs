@@ -137,10 +137,9 @@ fn main() -> ExitCode {
 fn run_seeds(arguments: &[OsString]) -> Result<(), Failure> {
     let mut cargo = step::cargo();
     cargo.args(["run", "--package", "paxos", "--features", "model"]);
-    cargo.arg(match cfg!(debug_assertions) {
-        true => "--profile=test",
-        false => "--release",
-    });
+    if !cfg!(debug_assertions) {
+        cargo.arg("--release");
+    }
     cargo.args(["--example", "seeds", "--"]).args(arguments);
     step::run(cargo.current_dir(workspace_root()))
 }

@@ -10,15 +10,11 @@ use std::process::Command;
 use crate::step::{self, Variables};
 use crate::{Failure, targets, times, workspace_root};
 
-/// Selects the profile of `cargo build`, because that of `cargo test` optimises the consensus.
-const AS_THE_DEMO: &str = "--profile=dev";
-
 /// The packages that are tested in the variant that ships. None of these may enable the feature
 /// `sim`.
 pub(crate) const SHIPPED: &[&str] = &[
     "test",
     "--no-fail-fast",
-    AS_THE_DEMO,
     "--package=lockd",
     "--package=lockd-client",
     "--package=lockd-commit",
@@ -47,12 +43,8 @@ pub(crate) const WITHOUT_LOADTEST: &[&str] = SHIPPED.split_at(SHIPPED.len() - 1)
 /// The tests of the Rust client's optional features, which compile two versions of sqlx. In one
 /// command with [`SHIPPED`], these features would make cargo build the programs and their tests
 /// again.
-pub(crate) const CLIENT_FEATURES: &[&str] = &[
-    "test",
-    "--no-fail-fast",
-    AS_THE_DEMO,
-    "--package=lockd-client-tests",
-];
+pub(crate) const CLIENT_FEATURES: &[&str] =
+    &["test", "--no-fail-fast", "--package=lockd-client-tests"];
 
 /// The packages with simulators and models, which are built with planted bugs. Optimising them
 /// takes less time than it saves.
@@ -94,7 +86,7 @@ pub(crate) fn selection_for(package: &str) -> Result<Vec<&'static str>, Failure>
     let name = |word: &&'static str| word.strip_prefix("--package=");
     let is_wanted = |word: &&'static str| name(word) == Some(package);
     if let Some(own) = SHIPPED.iter().copied().find(is_wanted) {
-        return Ok([&["test", AS_THE_DEMO, own][..], &SHARED_FEATURES].concat());
+        return Ok([["test", own], SHARED_FEATURES].concat());
     }
     for suite in [CLIENT_FEATURES, SIMULATED] {
         if suite.iter().any(is_wanted) {

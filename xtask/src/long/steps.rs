@@ -53,7 +53,7 @@ pub(super) fn try_new_seeds(root: &Path, variables: &Variables) -> Result<(), Fa
         format!("--package=loadtest --features=sim -- sim --seed={first} --count=5000"),
     ];
     all(searches.map(|search| {
-        let mut command = vec!["run", "--profile=test"];
+        let mut command = vec!["run"];
         command.extend(SIMULATED.iter().filter(|it| it.starts_with("--config=")));
         command.extend(search.split(' '));
         run_cargo(root, &command, variables)
