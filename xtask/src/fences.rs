@@ -44,7 +44,7 @@ const SERVERS: [(&str, &str); 2] = [
 /// The subcommands of `cargo xtask fences`.
 #[derive(clap::Subcommand)]
 pub(crate) enum Fences {
-    /// Prints a script, or without a name lists them all.
+    /// Prints one release's install script. Without a name, lists the scripts.
     Print {
         /// The script's name, such as `postgres_0.11.0`.
         name: Option<String>,

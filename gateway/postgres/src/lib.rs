@@ -50,13 +50,11 @@ use tokio::time::Instant;
 
 pub use self::fence::admin;
 use self::fence::admin::Admin;
-use self::fence::admitting;
-use self::fence::identity;
 use self::fence::identity::Facts;
 use self::fence::incarnation;
 use self::fence::incarnation::Reached;
-use self::fence::replacement;
 use self::fence::session::{Session, Writer};
+use self::fence::{admitting, identity, replacement};
 use self::relay::places::Places;
 use self::relay::shell::Shell;
 pub use self::section::KIND;

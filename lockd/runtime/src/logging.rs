@@ -63,7 +63,8 @@ type Layer = Box<dyn tracing_subscriber::Layer<Registry> + Send + Sync>;
 /// The functions that export traces. A program passes them in, so that the crates between it and
 /// this one are the same with and without an exporter.
 pub struct Exporter {
-    /// Returns the layer for a service of a cell, if the environment names a collector.
+    /// Builds the `tracing` layer that exports spans under this service name and cell. Returns
+    /// `None` if the environment names no collector.
     pub start: fn(&'static str, CellId) -> Result<Option<Layer>, String>,
     /// Sends the remaining spans.
     pub finish: fn(),

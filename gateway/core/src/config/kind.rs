@@ -35,7 +35,7 @@ pub trait RawSection {
 
 /// The settings outside an upstream's section that its validation needs.
 pub struct Context<'a> {
-    /// The directory to which paths are relative.
+    /// The configuration file's directory, against which its relative paths are resolved.
     pub dir: &'a Path,
     pub guards: &'a [RawGuard],
     pub policy: Policy,

@@ -36,6 +36,8 @@ const BINDING: i64 = 2;
 const RETAINS: i64 = 4;
 
 /// The fencing state of a client's session in front of MariaDB or MySQL.
+///
+/// It wraps the core's session, because a crate cannot add methods to another crate's type.
 pub(crate) struct Session(session::Session<Writer>);
 
 impl Deref for Session {

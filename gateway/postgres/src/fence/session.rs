@@ -27,6 +27,8 @@ use crate::wire::messages::significant;
 use crate::{Gateway, Postgres};
 
 /// The fencing state of a client's session in front of PostgreSQL.
+///
+/// It wraps the core's session, because a crate cannot add methods to another crate's type.
 pub(crate) struct Session(session::Session<Writer>);
 
 impl Deref for Session {

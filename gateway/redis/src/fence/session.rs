@@ -26,6 +26,8 @@ use crate::wire::resp::{self, Value};
 use crate::{Gateway, Redis};
 
 /// The tickets and admission state of one client connection.
+///
+/// It wraps the core's session, because a crate cannot add methods to another crate's type.
 pub(crate) struct Session(session::Session<Writer>);
 
 impl Deref for Session {
