@@ -1,16 +1,24 @@
-/** A cell of three nodes for the tests of a file, and clients of it. */
+/** A cell for the tests of a file, and clients of it. */
 
 import { execFile } from 'node:child_process';
 import { join } from 'node:path';
 import { promisify } from 'node:util';
 import { type Client, connect, type Settings } from 'lockd';
+import { freePort } from './ports.js';
 import { atEnd, makeDirectory, program, start } from './programs.js';
 
 export const directory = makeDirectory();
 export const cell = join(directory, 'cell');
 export const config = join(cell, 'client/client.toml');
 
-/** The process that all nodes run in. */
+// One node takes the least CPU time. The Rust client, which this package wraps, is tested with three.
+await promisify(execFile)(program('lockd'), [
+  'init',
+  cell,
+  `--address=127.0.0.1:${await freePort()}`,
+]);
+
+/** The process of the cell. */
 export const { running: nodes } = await start([program('lockd'), 'dev', '--dir', cell], /^ready$/m);
 
 /** Connects a client that is closed after the tests. */

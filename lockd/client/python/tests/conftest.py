@@ -1,4 +1,4 @@
-"""A cell of three nodes for all tests, clients of it, and databases behind gateways."""
+"""A cell for all tests, clients of it, and databases behind gateways."""
 
 import functools
 import subprocess
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import databases
 import pymysql
 import pytest
+from ports import free_port
 from programs import program
 
 import lockd
@@ -79,6 +80,9 @@ def empty_context() -> None:
 @pytest.fixture(scope="session")
 def cell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cell]:
     directory = tmp_path_factory.mktemp("cell")
+    # One node takes the least CPU time. The Rust client inside the package is tested with three.
+    init = [program("lockd"), "init", str(directory / "cell"), f"--address=127.0.0.1:{free_port()}"]
+    subprocess.run(init, check=True, capture_output=True)
     command = [program("lockd"), "dev", "--dir", str(directory / "cell")]
     log = (directory / "log").open("w")
     with log, Popen(command, stdout=PIPE, stderr=log, text=True) as process:
