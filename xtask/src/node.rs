@@ -70,7 +70,8 @@ pub(crate) fn build(workshop: &mut Workshop, is_optimised: bool) -> Result<(), F
 
     let npm = |arguments: &[&str]| workshop.run("npm", arguments, copy);
     // Skip install scripts: Prisma's would download an engine that the tests do not use.
-    workshop.provide("package-lock.json", || npm(&["ci", "--ignore-scripts"]))?;
+    let install = ["ci", "--ignore-scripts", "--no-audit", "--prefer-offline"];
+    workshop.provide("package-lock.json", || npm(&install))?;
     npm(&["run", "build"])
 }
 
