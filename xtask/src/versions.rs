@@ -10,7 +10,7 @@ use crate::{Failure, packages, times};
 pub(crate) enum Servers {
     /// Only the installed database versions.
     Installed,
-    /// Also run the tests of the fences on current database versions, MySQL and Valkey.
+    /// Also run the main tests of the fences on current database versions, MySQL and Valkey.
     Fences,
     /// Also run all database tests on each of these and on PostgreSQL 17, and the tests of the
     /// fence on MySQL 8.0 and 8.4.
@@ -29,36 +29,27 @@ const PRODUCTION: Tests = of_gateway(&["three_hosts::deploy::"]);
 /// The test of a fence's whole life on a primary with a replica.
 const LIFE_CYCLE: &str = "life_cycle::replication_outlasts_a_fence_on_mariadb_or_mysql";
 
+/// The tests that CI repeats on further servers: the relays, and the fences as users get them by
+/// default. [`ALL`] includes each of them.
 const FENCES: &[(Set, Tests)] = &[
     (
         Set::Newest,
         of_gateway(&[
             "postgres::conversations::",
-            "postgres::hosted::",
-            "postgres::neighbours::",
-            "postgres::row_fence::",
-            "postgres::transaction_fence::",
             "postgres::transaction_tickets::",
             "postgres::without_rules::fenced_logins::",
-            "mysql::fence::",
             "mysql::transaction_tickets::",
             "redis::data::commands::",
-            "redis::fence::",
-            "setup::hosted::",
+            "redis::fence::commands::",
         ]),
     ),
     (
         Set::Mysql,
         of_gateway(&[
-            "in_mysql",
             "mysql::conversations::",
-            "mysql::drill::",
-            "mysql::fence::",
             "mysql::production::",
-            "mysql::restarts::",
-            "mysql::topology::",
             "mysql::transaction_tickets::",
-            "mysql::without_rules::",
+            "mysql::without_rules::fenced_logins::",
         ]),
     ),
     (Set::Mysql84, of_gateway(&[LIFE_CYCLE])),
@@ -81,6 +72,7 @@ const ALL: &[(Set, Tests)] = &[
             "postgres::",
             "processes::",
             "redis::",
+            "setup::hosted::",
         ]),
     ),
     (Set::Valkey, of_gateway(&["redis::"])),
