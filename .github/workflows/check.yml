@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [test, lint, rustdoc, versions, backends, operations, models, chaos, peers, tools, rust, python, node, java, go, site]
+        part: [test, lint, rustdoc, versions, backends, operations, models, floods, chaos, peers, tools, rust, python, node, java, go, site]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6

@@ -42,7 +42,8 @@ pub(crate) enum Build {
     WithLoadtest,
 }
 
-/// Runs `jobs` in their order, three at a time, and reports all failures.
+/// Runs the `jobs` that need the machine to themselves, and then the others in their order, three
+/// at a time. Reports all failures.
 pub(crate) fn run(jobs: &[Job], variables: &Variables) -> Result<(), Failure> {
     let parts = Vec::from_iter(jobs.iter().filter_map(|job| job.part()));
     let passed = Passed::of_workspace(&workspace_root());
@@ -50,10 +51,16 @@ pub(crate) fn run(jobs: &[Job], variables: &Variables) -> Result<(), Failure> {
     let wanted = Vec::from_iter(jobs.iter().flat_map(|job| job.packages()));
     let build = jobs.iter().map(|job| job.build()).max();
     let shipped = prepare(&wanted, &parts, build.unwrap_or(Build::Nothing), variables)?;
-    three_at_a_time(jobs, |job| {
+    let run = |job: &Job| {
         job.run(&shipped, variables)?;
         job.part().map_or(Ok(()), |part| passed.insert(part))
-    })
+    };
+    let runs_alone = |job: &Job| job.part().is_some_and(Part::runs_alone);
+    let (alone, others): (Vec<_>, Vec<_>) = jobs.iter().copied().partition(runs_alone);
+    step::all([
+        step::all(alone.iter().map(run)),
+        three_at_a_time(&others, run),
+    ])
 }
 
 /// Runs some parts of the check.

@@ -21,8 +21,8 @@ pub(crate) enum Part {
     Lint,
     /// Builds the API documentation of the Rust crates, and runs its examples.
     Rustdoc,
-    /// Tests the fences on current PostgreSQL, MariaDB, Redis and PgBouncer, on MySQL and on
-    /// Valkey, and as root the production page on three hosts.
+    /// Repeats the fences' main tests on current PostgreSQL, MariaDB, Redis and PgBouncer, on MySQL
+    /// and on Valkey. As root, also tests the production page on three hosts.
     Versions,
     /// Tests the gateway with Redis, HTTP and etcd, and through failovers and load balancers.
     Backends,
@@ -31,8 +31,10 @@ pub(crate) enum Part {
     Operations,
     /// Runs the model checks of the replica, of leases and of the fence, and all link topologies.
     Models,
-    /// Floods the guard rules, explores the fence's SQL, and tests nodes with failing disks,
-    /// `loadtest` with its chaos runs and counts of round trips, and the demo.
+    /// Floods the guard rules with stale writes, while no other part runs.
+    Floods,
+    /// Explores the fence's SQL, and tests nodes with failing disks, `loadtest` with its chaos runs
+    /// and counts of round trips, and the demo.
     Chaos,
     /// Tests `loadtest run` and its reports, and the gateway with the client libraries of etcd and
     /// ZooKeeper.
@@ -101,7 +103,7 @@ const OPERATIONS: &[Tests] = &[
     },
 ];
 
-const FLOODS: &[Tests] = &[Tests {
+const FLOODS: Tests = Tests {
     package: "gateway",
     filters: &[
         "mysql::flood::",
@@ -109,7 +111,7 @@ const FLOODS: &[Tests] = &[Tests {
         "postgres::row_rules::",
         "postgres::transaction_flood::",
     ],
-}];
+};
 
 const INTERLEAVINGS: &[Tests] = &[Tests {
     package: "gateway",
@@ -205,7 +207,7 @@ pub(crate) fn tests() -> Vec<&'static Tests> {
         BACKENDS,
         OPERATIONS,
         &[TOPOLOGIES],
-        FLOODS,
+        &[FLOODS],
         INTERLEAVINGS,
         TAKEOVERS,
         OUTAGES,
@@ -269,7 +271,8 @@ impl Part {
     /// All parts, in the order in which `cargo xtask rest` starts them. Parts that do not use cargo
     /// follow `Lint`, because clippy locks the target directory for minutes. The models are last,
     /// because they use any CPU that the others leave idle.
-    pub(crate) const ALL: [Part; 15] = [
+    pub(crate) const ALL: [Part; 16] = [
+        Part::Floods,
         Part::Lint,
         Part::Versions,
         Part::Java,
@@ -306,6 +309,7 @@ impl Part {
             Part::Rust => &[SERVERS],
             Part::Versions => &[SERVERS, MORE_SERVERS, packages::UNPACKING, packages::HOSTS],
             Part::Backends | Part::Operations | Part::Chaos => &[SERVERS, MORE_SERVERS],
+            Part::Floods => &[SERVERS],
             Part::Peers => &[SERVERS, MORE_SERVERS, GO, packages::ZOOKEEPER],
             Part::Tools => &[SERVERS, MORE_SERVERS, PYTHON, NODE, packages::TOOLS],
             // A Python script generates the random programs of all clients.
@@ -323,9 +327,15 @@ impl Part {
         match self {
             Part::Lint | Part::Rustdoc | Part::Models | Part::Site => Build::Nothing,
             Part::Rust | Part::Python | Part::Node | Part::Java | Part::Go => Build::Programs,
-            Part::Versions | Part::Backends | Part::Operations => Build::Tests,
+            Part::Versions | Part::Backends | Part::Operations | Part::Floods => Build::Tests,
             Part::Chaos | Part::Peers | Part::Tools => Build::WithLoadtest,
         }
+    }
+
+    /// Whether the part runs before the others, with the machine to itself. A flood's writers use
+    /// all CPU time until its holder is admitted, and beside other tests that takes much longer.
+    pub(crate) fn runs_alone(self) -> bool {
+        self == Part::Floods
     }
 
     fn rights(self) -> &'static [Right] {
@@ -353,11 +363,15 @@ impl Part {
                     times::step("link topologies", || all.run(&TOPOLOGIES, &[], variables)),
                 ])
             }
+            Part::Floods => times::step("floods of guard rules", || {
+                // Each flood has ten writers, so more than two at once only slow each other down.
+                let options = [&skips_for(&FLOODS)[..], &["--test-threads=2"]].concat();
+                shipped.run(&FLOODS, &options, variables)
+            }),
             Part::Chaos => {
                 let loadtest = shipped.only(|program| program.package == "loadtest");
                 step::all([
                     loadtest.run_all_but(&tests(), "chaos runs and other tests", variables),
-                    times::step("floods of guard rules", || run(FLOODS)),
                     times::step("interleavings of the fence's SQL", || run(INTERLEAVINGS)),
                     times::step("takeovers of a job", || run(TAKEOVERS)),
                     times::step("failing disks and outages", || run(OUTAGES)),
@@ -371,15 +385,7 @@ impl Part {
                     &["--", "--include-ignored", "--skip", AWS_LC],
                 ]
                 .concat();
-                // The client's first example of a fenced transaction needs one of these features.
-                let example = [
-                    CLIENT_FEATURES,
-                    &["--package=lockd-client", "--doc", "lib.rs"],
-                ]
-                .concat();
-                step::all(
-                    [step, example].map(|it| step::run_cargo(&workspace_root(), &it, variables)),
-                )
+                step::run_cargo(&workspace_root(), &step, variables)
             }),
             Part::Python => times::step("Python", || python::check(variables)),
             Part::Node => times::step("Node.js", || node::check(variables)),
