@@ -29,18 +29,21 @@ const PRODUCTION: Tests = of_gateway(&["three_hosts::deploy::"]);
 /// The test of a fence's whole life on a primary with a replica.
 const LIFE_CYCLE: &str = "life_cycle::replication_outlasts_a_fence_on_mariadb_or_mysql";
 
-/// The tests that CI repeats on further servers: the relays, and the fences as users get them by
-/// default. [`ALL`] includes each of them.
+/// The tests that CI repeats on further servers: the main scenarios, and each test with assertions
+/// that the installed servers do not reach. [`ALL`] includes each of them.
 const FENCES: &[(Set, Tests)] = &[
     (
         Set::Newest,
         of_gateway(&[
             "postgres::conversations::",
+            "postgres::hosted::administrator_keeps_the_admin_option_",
             "postgres::transaction_tickets::",
             "postgres::without_rules::fenced_logins::",
             "mysql::transaction_tickets::",
             "redis::data::commands::",
             "redis::fence::commands::",
+            "redis::fence::modules::",
+            "setup::hosted::a_master_user_creates_",
         ]),
     ),
     (
@@ -48,8 +51,12 @@ const FENCES: &[(Set, Tests)] = &[
         of_gateway(&[
             "mysql::conversations::",
             "mysql::production::",
+            "mysql::read_only::install_mends_",
             "mysql::transaction_tickets::",
             "mysql::without_rules::fenced_logins::",
+            "mysql::without_rules::maintenance::a_further_login_is_refused_",
+            "mysql::without_rules::read_locks::a_login_behind_",
+            "verify::only_a_working_fence_passes_in_mariadb_and_in_mysql",
         ]),
     ),
     (Set::Mysql84, of_gateway(&[LIFE_CYCLE])),
