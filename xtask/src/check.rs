@@ -1,5 +1,5 @@
-//! Runs a list of jobs: installs their packages, builds their programs, and works through them
-//! three at a time.
+//! Runs a list of jobs: installs their packages, builds their programs, and works through most of
+//! them three at a time.
 //!
 //! `test`, `presubmit`, `rest` and the single parts differ only in their lists. `parts.rs` says
 //! which tests belong to each part.

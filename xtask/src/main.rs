@@ -66,7 +66,7 @@ enum Command {
     Only(only::OnlyArgs),
     /// Runs `loadtest chaos --holders` with holders in Rust, Go and Java.
     Holders(holders::HoldersArgs),
-    /// Runs the rest of the check: the commands from `lint` to `site`, three at a time.
+    /// Runs the rest of the check: `floods`, and then the other parts three at a time.
     Rest {
         /// Skip the parts whose latest run has passed, even if the sources have changed since.
         #[arg(long)]

@@ -333,7 +333,7 @@ impl Part {
     }
 
     /// Whether the part runs before the others, with the machine to itself. A flood's writers use
-    /// all CPU time until its holder is admitted, and beside other tests that takes much longer.
+    /// all CPU time until the new holder is admitted, and other tests delay that admission.
     pub(crate) fn runs_alone(self) -> bool {
         self == Part::Floods
     }
@@ -364,7 +364,7 @@ impl Part {
                 ])
             }
             Part::Floods => times::step("floods of guard rules", || {
-                // Each flood has ten writers, so more than two at once only slow each other down.
+                // A flood has up to ten writers, so more than two floods slow each other down.
                 let options = [&skips_for(&FLOODS)[..], &["--test-threads=2"]].concat();
                 shipped.run(&FLOODS, &options, variables)
             }),

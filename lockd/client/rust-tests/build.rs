@@ -31,8 +31,8 @@ fn main() -> io::Result<()> {
         let blocks = Vec::from_iter(fenced.filter_map(|block| block.strip_prefix(tag)));
         assert_eq!(blocks.len(), names.len(), "test each Rust block of {path}");
         for (name, block) in names.iter().zip(blocks) {
-            // rustdoc hides these lines from the reader.
-            let is_shown = |line: &&str| !line.trim_start().starts_with("# ");
+            // Only rustdoc hides these lines from the reader.
+            let is_shown = |line: &&str| tag != "no_run" || !line.trim_start().starts_with("# ");
             let shown = String::from_iter(block.split_inclusive('\n').filter(is_shown));
             fs::write(out.join(format!("{name}.rs")), shown)?;
         }

@@ -11,7 +11,7 @@ export const directory = makeDirectory();
 export const cell = join(directory, 'cell');
 export const config = join(cell, 'client/client.toml');
 
-// One node takes the least CPU time. The Rust client, which this package wraps, is tested with three.
+// One node takes the least CPU time. The Rust client inside the package is tested with three.
 await promisify(execFile)(program('lockd'), [
   'init',
   cell,
