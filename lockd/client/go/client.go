@@ -304,6 +304,9 @@ func (c *Client) drain(now session.Time) {
 			if c.closed && event.Frame.Code != wire.EndedForeign {
 				c.tell(ErrClosed)
 			}
+			if !c.closed && c.shortTTL != "" {
+				c.failOpening(c.unavailable()) // no lock was held, and the TTL is the cause
+			}
 			c.endSession(errorf(ErrLost, "the cell has ended its session"))
 		case session.Closed:
 			c.endSession(ErrClosed)

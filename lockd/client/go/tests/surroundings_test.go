@@ -49,3 +49,24 @@ func TestErrorNamesATTLThatIsTooShortForTheRoundTrip(t *testing.T) {
 	expect(t, err, lockd.ErrUnavailable)
 	contains(t, err, "too long for a TTL of 500ms")
 }
+
+// A slowConn sends so rarely that the cell ends a session between two renewals.
+type slowConn struct{ net.Conn }
+
+func (c slowConn) Write(data []byte) (int, error) {
+	time.Sleep(time.Second)
+	return c.Conn.Write(data)
+}
+
+func TestErrorNamesTheTTLIfTheCellEndsASessionThatWasNeverUsable(t *testing.T) {
+	c := startNamedCell(t)
+	dial := func(_ context.Context, kind, _ string) (net.Conn, error) {
+		conn, err := net.Dial(kind, c.hidden)
+		return slowConn{distantConn{conn}}, err
+	}
+	config := lockd.Config{File: c.config("client"), TTL: 500 * time.Millisecond, Dial: dial}
+	config.Timeout = 20 * time.Second
+	_, err := config.Connect(t.Context())
+	expect(t, err, lockd.ErrUnavailable)
+	contains(t, err, "too long for a TTL of 500ms")
+}
