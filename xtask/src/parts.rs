@@ -364,7 +364,8 @@ impl Part {
                 ])
             }
             Part::Floods => times::step("floods of guard rules", || {
-                // A flood has up to ten writers, so more than two floods slow each other down.
+                // Run two tests at a time: each has up to ten busy writers, which starve the
+                // other tests' admissions.
                 let options = [&skips_for(&FLOODS)[..], &["--test-threads=2"]].concat();
                 shipped.run(&FLOODS, &options, variables)
             }),

@@ -29,8 +29,8 @@ const PRODUCTION: Tests = of_gateway(&["three_hosts::deploy::"]);
 /// The test of a fence's whole life on a primary with a replica.
 const LIFE_CYCLE: &str = "life_cycle::replication_outlasts_a_fence_on_mariadb_or_mysql";
 
-/// The tests that CI repeats on further servers: the main scenarios, and each test with assertions
-/// that the installed servers do not reach. [`ALL`] includes each of them.
+/// The tests that CI repeats on other versions of the databases. Besides the main scenarios, this
+/// must list each test that asserts something only on such a version. [`ALL`] runs them too.
 const FENCES: &[(Set, Tests)] = &[
     (
         Set::Newest,

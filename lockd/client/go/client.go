@@ -304,8 +304,9 @@ func (c *Client) drain(now session.Time) {
 			if c.closed && event.Frame.Code != wire.EndedForeign {
 				c.tell(ErrClosed)
 			}
+			// If the session was never usable, report its short TTL, because no lock was lost.
 			if !c.closed && c.shortTTL != "" {
-				c.failOpening(c.unavailable()) // no lock was held, and the TTL is the cause
+				c.failOpening(c.unavailable())
 			}
 			c.endSession(errorf(ErrLost, "the cell has ended its session"))
 		case session.Closed:

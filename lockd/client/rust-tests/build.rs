@@ -31,7 +31,7 @@ fn main() -> io::Result<()> {
         let blocks = Vec::from_iter(fenced.filter_map(|block| block.strip_prefix(tag)));
         assert_eq!(blocks.len(), names.len(), "test each Rust block of {path}");
         for (name, block) in names.iter().zip(blocks) {
-            // Only rustdoc hides these lines from the reader.
+            // Drop the lines of a doc comment that begin with `# `, which only rustdoc can compile.
             let is_shown = |line: &&str| tag != "no_run" || !line.trim_start().starts_with("# ");
             let shown = String::from_iter(block.split_inclusive('\n').filter(is_shown));
             fs::write(out.join(format!("{name}.rs")), shown)?;
