@@ -72,7 +72,7 @@ impl Holder {
             fixture.lock("orders/1"),
         );
         Holder::Database {
-            app: Box::new(Presenter::new(fixture.app(gateway.address).await)),
+            app: Box::new(Presenter::connect(fixture.url("app", gateway.address)).await),
             admin: fixture.admin().await,
             mark: match fixture.kind {
                 Database::Postgres => format!("{sql} lock = '{lock}'"),

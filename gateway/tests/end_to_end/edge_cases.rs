@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 const HIGH_TOKENS: [u64; 4] = [(1 << 53) - 1, 1 << 53, (1 << 53) + 1, (1 << 63) - 2];
 
 async fn connect(fixture: &Fixture, gateway: &Running) -> Presenter {
-    Presenter::new(fixture.app(gateway.address).await)
+    Presenter::connect(fixture.url("app", gateway.address)).await
 }
 
 /// Writes to an unguarded resource, and returns the server's ID for this connection.
@@ -41,7 +41,7 @@ async fn several_gateways_are_one_fence(fixture: &Fixture) {
     let mut idle = connect(fixture, &gateways[2]).await;
     idle.show(ticket(9)).await.unwrap();
     idle.write().await.unwrap();
-    let id = number(&mut idle).await;
+    let mut id = number(&mut idle).await;
     let mut older = connect(fixture, &gateways[0]).await;
     for token in 10..22 {
         let at = token as usize % gateways.len();
@@ -50,8 +50,10 @@ async fn several_gateways_are_one_fence(fixture: &Fixture) {
         newer.write().await.unwrap();
         assert_eq!(older.show(ticket(token - 1)).await, stale(), "{token}");
         // An idle client stays connected, whichever gateway has shut out its token.
-        assert_eq!(idle.write().await, stale(), "{token}");
         assert_eq!(number(&mut idle).await, id, "{token}");
+        assert_eq!(idle.write().await, stale(), "{token}");
+        let is_closed = std::mem::replace(&mut id, number(&mut idle).await) != id;
+        assert_eq!(is_closed, fixture.kind == Database::Mysql, "{token}");
         if at < 2 {
             gateways[at] = fixture.gateway().await;
             newer = connect(fixture, &gateways[at]).await;

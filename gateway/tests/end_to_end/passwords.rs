@@ -23,7 +23,7 @@ async fn change_password(fixture: &Fixture, settings: GatewayConfig, disconnect:
     let [first, next] = [5, 6].map(|token| fixture.tickets(&[("orders/1", token)]));
     change("first\n");
     let gateway = fixture.gateway_of(&settings, |_| {}).await;
-    let mut app = Presenter::new(fixture.app(gateway.address).await);
+    let mut app = Presenter::connect(fixture.url("app", gateway.address)).await;
     app.show(first).await.unwrap();
     change("next\n");
     disconnect().await;

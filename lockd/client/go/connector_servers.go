@@ -165,7 +165,7 @@ func (*mysqlServer) unsettles(kind sqltext.Kind, err error) bool {
 }
 
 func (m *mysqlServer) refresh(ctx context.Context) error {
-	c := m.conn
+	c, hadTickets := m.conn, m.conn.tickets != ""
 	c.tickets = "" // another transaction may have replaced the fenced one
 	// Outside a transaction SAVEPOINT has no effect, so its release fails.
 	_, err := driverExec(ctx, m.untraced, setSavepoint)
@@ -175,6 +175,11 @@ func (m *mysqlServer) refresh(ctx context.Context) error {
 	switch {
 	case err == nil || errorCode(err) == noSuchSavepoint:
 		c.confirm(err == nil)
+		if err != nil && hadTickets && !c.hasTx {
+			// Tickets outlast an implicit commit, and the program may send no COMMIT after it.
+			_, err = driverExec(ctx, m.untraced, setTransactionTickets(""))
+			return err
+		}
 	case RefusalOf(err) == nil:
 		return err
 	}

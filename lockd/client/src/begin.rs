@@ -38,7 +38,7 @@ impl LockGuard {
     /// database, as with `begin`. Until then it can commit, even after a loss.
     ///
     /// Only this transaction is fenced, and other statements on the same pool are not. In MariaDB
-    /// and MySQL, DDL commits the transaction, so the statements after it are not fenced either.
+    /// and MySQL, DDL commits the transaction; later statements stay fenced, but commit one by one.
     ///
     /// With a lock of the test kit, this presents nothing and needs no gateway.
     ///

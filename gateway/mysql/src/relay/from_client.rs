@@ -184,7 +184,9 @@ impl Relay {
     /// Moves the command's bytes as the step demands.
     fn take_step(&mut self, header: Header, step: Step) {
         match step {
-            Step::Precede(_) | Step::Release | Step::Abandon(_) | Step::Close(_) => {}
+            Step::Precede(_) | Step::Release | Step::Abandon(_) => {}
+            Step::Replace { .. } | Step::Close(_) => {}
+            Step::Dismiss(why) => self.drop_packet(header, Some(Refused::Tickets(why))),
             Step::Refuse(why) => self.drop_packet(header, Some(why)),
             Step::DeferBegin | Step::AnswerRepeated(_) | Step::Silent(false) => {
                 self.drop_packet(header, None)

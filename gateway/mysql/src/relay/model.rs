@@ -44,7 +44,8 @@ enum Fault {
     HiddenTransaction,
     /// A login has kept its server connection after its successor's admission.
     SurvivingLogin,
-    /// A session has continued after a ticket for the session, so its client would write unfenced.
+    /// A session has continued after a stale ticket or a ticket for the session, so its client
+    /// would write unfenced.
     SurvivingSession,
     /// The client's EOF could have reached the server before its last command.
     EarlyEof,
@@ -201,7 +202,7 @@ impl World {
         match &self.relay.phase {
             Phase::Broken(reason) => Err(Fault::Broken(reason.clone())),
             Phase::Asking(_) | Phase::Dismissed(_) => Ok(()),
-            _ if self.client.has_session_ticket() => Err(Fault::SurvivingSession),
+            _ if self.client.must_be_dismissed(&self.server) => Err(Fault::SurvivingSession),
             _ if self.is_held() => Ok(()),
             _ if self.server.is_running() && !self.would_have_closed => Err(Fault::HiddenEof),
             _ if is_superseded && !self.server.is_closed() => Err(Fault::SurvivingLogin),

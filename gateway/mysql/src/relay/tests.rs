@@ -181,8 +181,8 @@ fn a_further_ticket_adds_to_earlier_ones_until_it_is_withdrawn() {
 #[test]
 fn no_ticket_of_a_transaction_displaces_the_connections() {
     let mut bench = Bench::with_login();
-    bench.run("begin", OPEN);
-    assert_eq!(bench.present("", OPEN), Earlier::Retain);
+    bench.run("set autocommit = 0", 0);
+    assert_eq!(bench.present("", 0), Earlier::Retain);
     let mut bench = Bench::with_login();
     assert_eq!(bench.present("a", IDLE), Earlier::Retain);
     assert_eq!(bench.present("", IDLE), Earlier::Restore);

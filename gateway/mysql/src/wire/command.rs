@@ -168,6 +168,11 @@ impl<'a> Command<'a> {
         self.is_whole && self.query_text().is_some_and(statement::is_null_ticket)
     }
 
+    /// Whether the command sets the transaction's ticket to `NULL`, perhaps besides other work.
+    pub(crate) fn has_null_ticket(self) -> bool {
+        self.query_text().is_some_and(statement::has_null_ticket)
+    }
+
     /// Whether the command consists of exactly these bytes.
     pub(crate) fn is(self, payload: &[u8]) -> bool {
         self.is_whole && self.payload == payload

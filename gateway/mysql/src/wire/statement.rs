@@ -110,21 +110,33 @@ pub(crate) fn is_null_ticket(text: &[u8]) -> bool {
         && rest.is_at_end()
 }
 
+/// Whether any `SET` of the text assigns `NULL` to `@fence_transaction_ticket`.
+pub(crate) fn has_null_ticket(text: &[u8]) -> bool {
+    let is_null = |rest: &mut Scanner<'_>| rest.skip_assignment() && skip_null(rest);
+    names_variable(text, TRANSACTION_VARIABLE)
+        && sets(Scanner::new(text), TRANSACTION_VARIABLE, is_null)
+}
+
 /// Whether the text assigns anything but `NULL` or an empty string to `@fence_ticket`.
 fn sets_session_ticket(whole: Scanner<'_>) -> bool {
-    let is_set_in_list = |mut rest: Scanner<'_>| {
+    let is_ticket = |rest: &mut Scanner<'_>| {
+        !(rest.skip_assignment() && skip_clearing(rest) && ends_item(rest))
+    };
+    sets(whole, VARIABLE, is_ticket) || assigns_without_set(whole, VARIABLE, skip_clearing)
+}
+
+/// Whether a `SET` of the text lists a variable, and `is_wanted` accepts the text behind its name.
+fn sets(whole: Scanner<'_>, variable: &str, is_wanted: fn(&mut Scanner<'_>) -> bool) -> bool {
+    statements(whole).any(|mut rest| {
         let mut has_item = is_one_of(rest.word(), &["set"]);
         while has_item {
-            if skip_variable(&mut rest, VARIABLE)
-                && !(rest.skip_assignment() && skip_clearing(&mut rest) && ends_item(&mut rest))
-            {
+            if skip_variable(&mut rest, variable) && is_wanted(&mut rest) {
                 return true;
             }
             has_item = rest.skip_to_comma();
         }
         false
-    };
-    statements(whole).any(is_set_in_list) || assigns_without_set(whole, VARIABLE, skip_clearing)
+    })
 }
 
 /// Whether the text assigns to a ticket variable by `:=` or `INTO`, or in a comment that the server

@@ -44,13 +44,6 @@ const SCHEMA: &[&str] = &[
 /// Seeds in which `SHOW WARNINGS` follows a procedure that has committed.
 const REGRESSIONS: [u64; 2] = [1921, 3568];
 
-/// The number of plans that are added to every run because they satisfy
-/// [`Plan::pings_after_error`], which is rare.
-const PINGS_AFTER_ERRORS: usize = 2;
-
-/// A plan in which an error without tickets precedes a repeated ticket and a ping.
-const PING_AFTER_UNFENCED_ERROR: u64 = 3007;
-
 const FRESH_ROWS: &str = "truncate items; insert into items (k, v) values (1, 'a'), (2, 'b')";
 
 /// The answers to all steps of a conversation, and the rows that it has committed.
@@ -106,11 +99,11 @@ async fn random_plans_match_a_direct_connection() {
     let server = ([127, 0, 0, 1], bed.server.port()).into();
     let mut differences = Vec::new();
     let unsigned = |lock, token| format!("{lock}{token}");
-    let pings = (0..100_000).filter(|seed| draw_plan(*seed, &unsigned).0.pings_after_error());
-    let mut pings: Vec<_> = pings.take(PINGS_AFTER_ERRORS).collect();
-    assert_eq!(pings.len(), PINGS_AFTER_ERRORS);
-    pings.push(PING_AFTER_UNFENCED_ERROR);
-    let seeds: BTreeSet<_> = seeds(60).chain(pings).collect();
+    // Such plans are rare, so every run searches for them.
+    let pings = [true, false].map(|is_fenced| {
+        (0..100_000).find(|seed| draw_plan(*seed, &unsigned).0.pings_after_error(is_fenced))
+    });
+    let seeds: BTreeSet<_> = seeds(60).chain(pings.map(Option::unwrap)).collect();
     for seed in seeds {
         let ticket = |lock, token| bed.tickets(&[(&format!("{seed}/{lock}"), token)]);
         let (plan, start_up) = draw_plan(seed, &ticket);
@@ -168,20 +161,26 @@ async fn converse(client: &mut Client, admin: &mut Conn, script: &Script) -> Out
 /// Describes a conversation up to its first unexpected answer, if it has one.
 fn difference(script: &Script, direct: Outcome, relayed: Outcome) -> Option<String> {
     let mut story = String::new();
-    let mut is_announced = false;
+    let (mut is_announced, mut is_after_begin) = (false, false);
     let answers = direct.0.into_iter().zip(relayed.0);
     for (step, (mut expected, mut found)) in script.flights.iter().flatten().zip(answers) {
         story += &format!("  {:.150}\n", format!("{step:?}"));
         // The manual names two differences: the answer to tickets counts them as affected rows,
-        // and with autocommit off it reports their transaction as open before the server does.
+        // and their transaction is reported as open until the client ends it.
         if let Step::Ticket(_) = step {
             expected.set_affected_rows(1);
             is_announced = true;
         }
-        is_announced &= !matches!(step, Step::End(_));
+        if let Step::Query(text) = step {
+            is_after_begin |= text.contains("begin") || text.contains("start transaction");
+        }
+        is_after_begin |= matches!(step, Step::Execute("begin", _));
+        if let Step::End(_) = step {
+            (is_announced, is_after_begin) = (false, false);
+        }
         if is_announced {
-            expected.open_implicit_transaction();
-            found.open_implicit_transaction();
+            expected.open_implicit_transaction(is_after_begin);
+            found.open_implicit_transaction(is_after_begin);
         }
         if expected != found {
             return Some(format!("{story}direct:  {expected:?}\nrelayed: {found:?}"));
@@ -228,8 +227,8 @@ fn difference_in_plan(plan: &Plan, direct: PlanOutcome, relayed: PlanOutcome) ->
             expected.set_affected_rows(count);
         }
         if !step.exposed_to.is_empty() {
-            expected.open_implicit_transaction();
-            found.open_implicit_transaction();
+            expected.open_implicit_transaction(step.outlasts_commit);
+            found.open_implicit_transaction(step.outlasts_commit);
         }
         if expected != found {
             return Some(format!("{story}direct:  {expected:?}\nrelayed: {found:?}"));

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use gateway_fixtures::mysql::{MysqlBed, code, is_mysql, number, refused, run, run_all};
+use gateway_fixtures::mysql::{
+    MysqlBed, assert_stale, code, is_mysql, number, refused, run, run_all,
+};
 use gateway_fixtures::mysql_raw::{RawMysql, query, read_packet};
 use gateway_fixtures::stall::Stall;
 use gateway_fixtures::{in_time, until};
@@ -249,11 +251,10 @@ async fn a_kept_ticket_is_refused_when_presented_after_a_successor_or_a_sweep() 
                 run(&mut app, set).await.is_err()
             })
             .await;
+            app = bed.app(&gateway).await;
         }
         run_all(&mut app, &["begin"]).await;
-        assert_eq!(code(&mut app, set).await, "FN001", "{event}");
-        assert_eq!(code(&mut app, WRITE).await, "FN002", "{event}");
-        run_all(&mut app, &["rollback"]).await;
+        assert_stale(&mut app, set).await;
     }
 }
 

@@ -53,7 +53,7 @@ async fn sweep_is_invisible_to_holders_and_stale_tickets() {
     assert_eq!(number(&mut admin, "call fence.highest()").await, 3500);
     for token in [1000, 2000] {
         let stale = bed.present(&[("orders/old/2000", token)]);
-        assert_eq!(code(&mut pooled, &stale).await, "FN001");
+        assert_eq!(code(&mut bed.app(&quiet).await, &stale).await, "FN001");
     }
     let current = bed.present(&[("orders/old/2000", 3501)]);
     run_all(&mut pooled, &[&current, WRITE]).await;

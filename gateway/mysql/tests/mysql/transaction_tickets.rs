@@ -1,6 +1,6 @@
 //! `SET @fence_transaction_ticket` in MariaDB and MySQL: tickets that last for one transaction.
 
-use gateway_fixtures::mysql::{MysqlBed, code, refused, run, run_all};
+use gateway_fixtures::mysql::{MysqlBed, assert_stale, code, refused, run, run_all};
 use gateway_fixtures::mysql_raw::{RawMysql, query};
 use mysql_async::consts::StatusFlags;
 use mysql_async::prelude::Queryable;
@@ -18,7 +18,7 @@ async fn tickets_end_with_their_transaction() {
     let gateway = bed.gateway().await;
     let set = &bed.present(&[("orders/1", 5)]);
     let create = "create table made (id int primary key)";
-    let cases: [&[&str]; 10] = [
+    let cases: [&[&str]; 11] = [
         &["begin", set, WRITE, WRITE, "commit"],
         &[set, "set names utf8mb4", "begin", WRITE, "rollback"],
         &[set, WRITE],
@@ -27,7 +27,8 @@ async fn tickets_end_with_their_transaction() {
         &[MANUAL, set, WRITE, "set autocommit = 1"],
         &["begin", set, WRITE, "commit and chain"],
         &["begin", set, WRITE, "begin"],
-        &["begin", set, WRITE, create],
+        &["begin", set, WRITE, create, WRITE, "commit"],
+        &[set, "drop table made"],
         &[
             "begin",
             "savepoint a",
@@ -171,8 +172,7 @@ async fn a_newer_holder_fences_a_transaction_out() {
     run_all(&mut new, &["begin", &newer, "rollback"]).await;
     assert_eq!(code(&mut old, WRITE).await, "FN001");
     run_all(&mut old, &["rollback", "begin"]).await;
-    assert_eq!(code(&mut old, stale).await, "FN001");
-    assert_eq!(code(&mut old, WRITE).await, "FN002");
+    assert_stale(&mut old, stale).await;
 }
 
 #[tokio::test]
@@ -226,8 +226,7 @@ async fn a_transaction_that_has_written_can_add_tickets() {
     assert!(run(&mut app, "commit").await.is_err());
     let mut late = bed.app(&gateway).await;
     run_all(&mut late, &[READ_COMMITTED, "begin", outer, WRITE]).await;
-    assert_eq!(code(&mut late, both).await, "FN001");
-    assert_eq!(code(&mut late, WRITE_STOCK).await, "FN002");
+    assert_stale(&mut late, both).await;
 }
 
 #[tokio::test]
@@ -258,6 +257,7 @@ async fn without_autocommit_the_transaction_begins_at_the_ticket() {
         "set @a = 1",
         "call idle()",
         "call ends()",
+        "analyze table free",
         "prepare one from 'select 1'",
         "begin",
         REPEATABLE,
@@ -280,7 +280,7 @@ async fn without_autocommit_the_transaction_begins_at_the_ticket() {
         run_all(&mut app, &["rollback"]).await;
     }
     let mut app = bed.app(&gateway).await;
-    for end in ["set autocommit = 1", "commit", "analyze table free"] {
+    for end in ["set autocommit = 1", "commit"] {
         run_all(&mut app, &[MANUAL, set, end]).await;
         assert_eq!(code(&mut app, WRITE).await, "FN002", "{end}");
         run_all(&mut app, &["rollback"]).await;

@@ -201,6 +201,8 @@ func (e *poolExecution) step(ctx context.Context, h handle, s step) error {
 		db := e.user.open(true, lockd.Strict(false))
 		defer db.Close()
 		return e.steps(ctx, e.user.adapt(db, e.database), s.inner)
+	case "ddl":
+		return h.exec(ctx, "CREATE TABLE IF NOT EXISTS scratch.made (id int)")
 	case "free":
 		return insert(lockd.WithoutLocks(ctx))
 	case "lose", "stale":

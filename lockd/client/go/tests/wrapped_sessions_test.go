@@ -252,3 +252,19 @@ func TestStatementsThatLookLikeDDLKeepTheTicketsOfMariaDB(t *testing.T) {
 	equal(t, lockd.OutcomeOf(j.lock.Err()), lockd.RolledBack)
 	equal(t, j.written(), 0)
 }
+
+func TestNoTicketOutlastsDDLAfterABeginInText(t *testing.T) {
+	j := newJob(t, "mysql")
+	j.db.SetMaxOpenConns(1)
+	conn := must(j.db.Conn(j.ctx))
+	for _, statement := range []string{"BEGIN", j.write, "CREATE TABLE IF NOT EXISTS scratch.made (id int)"} {
+		must(conn.ExecContext(j.ctx, statement))
+	}
+	check(conn.Close())
+	// The table is guarded, so only a leftover ticket would let this write pass.
+	_, err := j.db.ExecContext(lockd.WithoutLocks(t.Context()), j.write)
+	if err == nil || !strings.Contains(err.Error(), "FN002") {
+		t.Errorf("a write without a lock got the error %v", err)
+	}
+	equal(t, j.written(), 1)
+}

@@ -147,7 +147,10 @@ for (const name of ['pg', 'mysql2']) {
           lock.lend(() => send(insert(), db)),
           { name: 'LockLost' },
         );
-        assert.deepEqual(await send(ask, db).finally(() => db.release()), before);
+        const asked = send(ask, db).finally(() => db.release());
+        // MariaDB's gateway closes the connection at a stale ticket.
+        const isClosed = name !== 'pg' && how === 'unnoticed';
+        await (isClosed ? assert.rejects(asked) : asked.then((it) => assert.deepEqual(it, before)));
         assert.notDeepEqual(await send(ask), before);
       });
     }

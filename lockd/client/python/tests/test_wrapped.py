@@ -203,6 +203,23 @@ def test_the_work_after_an_implicit_commit_is_fenced(
     assert written(server, order) == [1] * 8
 
 
+@on_mariadb
+def test_no_ticket_outlasts_ddl_that_no_commit_follows(
+    client: lockd.Client, server: Server, order: int, kind: Any
+) -> None:
+    library = kind(server.port)
+
+    async def scenario() -> None:
+        async with library.lock(client, order), library.statement() as handle:
+            for statement in ("begin", insert(order), "drop table if exists scratch.none"):
+                await library.execute(handle, statement)
+            with lockd.without_locks(), pytest.raises(Exception, match="needs a ticket"):
+                await library.execute(handle, insert(order))
+
+    library.run(scenario())
+    assert written(server, order) == [1]
+
+
 @everywhere
 def test_a_connection_without_a_gateway_writes_nothing(
     client: lockd.Client, server: Server, order: int, kind: Any

@@ -45,7 +45,7 @@ class PoolRun(DirectRun):
 
     async def steps(self, steps: list[Step]) -> None:
         for step in steps:
-            if self.handle is None and step.kind in ("put", "try", "batch", "reuse", "read"):
+            if self.handle is None and step.kind in ("put", "try", "batch", "reuse", "read", "ddl"):
                 await self.within(self.library.statement(), [step])
             else:
                 await super().steps([step])
@@ -68,6 +68,9 @@ class PoolRun(DirectRun):
     def own_rows(self) -> list[int]:
         rows = self.administrator.rows(self.table, self.base)
         return [row for row in rows if row < FIRST_UNRELATED_ROW]
+
+    async def step_ddl(self, _: Step) -> None:
+        await self.library.execute(self.handle, "create table if not exists scratch.made (id int)")
 
     async def step_tx(self, step: Step) -> None:
         await self.within(self.library.ordinary(), step.inner)

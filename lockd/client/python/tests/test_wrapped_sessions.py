@@ -134,7 +134,11 @@ def test_a_connection_is_discarded_at_its_return_after_a_loss(  # noqa: PLR0913,
                     assert lock.lost.wait(PATIENCE)
                     stack.enter_context(nullcontext() if is_known else unaware())
                     await library.execute(handle, insert(order))
-            assert await library.value(handle, session) == first
+            # MariaDB's gateway closes the connection at a stale ticket.
+            if is_known or server.kind == "postgres":
+                assert await library.value(handle, session) == first
+            elif kind is wrapped.DjangoMariaDb:
+                assert await library.value(handle, session) != first
         second = await next_session()
         assert first != second == await next_session()
 

@@ -97,8 +97,14 @@ impl Lifetime {
             (Own::Begin | Own::Refresh, Some(status)) => self.transaction.refreshed(status),
             (Own::Recover(failure), Some(status)) => {
                 let recovery = self.transaction.recovered(&failure, status);
-                if recovery == Recovery::RolledBack && !self.counted.is_empty() {
-                    self.loss = Some(Loss::new(Cause::RolledBack, Span::Open));
+                match recovery {
+                    Recovery::RolledBack if self.counted.is_empty() => {
+                        self.transaction.forget_begin()
+                    }
+                    Recovery::RolledBack => {
+                        self.loss = Some(Loss::new(Cause::RolledBack, Span::Open))
+                    }
+                    Recovery::Continues | Recovery::Ended => {}
                 }
                 self.release_if_expired();
             }

@@ -23,7 +23,14 @@ pub(in super::super) enum Step {
     Release,
     /// The command waits for a rollback, and is then refused if there is an error for it.
     Abandon(Option<Refused>),
+    /// The command changes the tickets, and first waits for the end of those that have outlasted a
+    /// commit. The flag is set if it presents none.
+    Replace {
+        is_withdrawal: bool,
+    },
     Refuse(Refused),
+    /// The gateway refuses the command's tickets, and closes the connection.
+    Dismiss(Refusal),
     /// The gateway answers `BEGIN`: see [`keeping`](super::keeping).
     DeferBegin,
     /// The gateway answers a repeated presentation: see [`keeping`](super::keeping).
@@ -56,15 +63,22 @@ impl Lifetime {
                 Verdict::Refuse => return Step::Refuse(loss.error()),
                 Verdict::EndAndPass => return Step::Abandon(None),
                 Verdict::EndAndRefuse => return Step::Abandon(Some(loss.error())),
+                Verdict::Close(why) => return Step::Dismiss(why),
             }
         }
         if let Some(step) = self.step_before(command, effects()) {
             return step;
         }
-        if self.is_empty_ticket(command, special.as_ref()) {
+        let forecast = transaction.forecast(effects());
+        if self.is_empty_ticket(command, special.as_ref(), &forecast) {
             return Step::Refuse(Refused::Tickets(Refusal::EMPTY_FIRST_TICKET));
         }
-        let forecast = transaction.forecast(effects());
+        if let Some(Special::Present(tickets)) = &special
+            && transaction.is_replaced(tickets.is_empty())
+        {
+            let is_withdrawal = tickets.is_empty();
+            return Step::Replace { is_withdrawal };
+        }
         if forecast.continues_after_end && transaction.has_valid_tickets() {
             return Step::Refuse(Refused::PastTransaction);
         }
@@ -91,6 +105,18 @@ impl Lifetime {
             Step::Abandon(why) => {
                 self.objection.clone_from(why);
                 self.send(Own::Abandon);
+            }
+            Step::Replace { is_withdrawal } => {
+                // A client that withdraws such tickets knows of the commit.
+                if *is_withdrawal {
+                    self.transaction.forget_begin();
+                }
+                self.transaction.drop_outlasting();
+                self.release_if_expired();
+            }
+            Step::Dismiss(why) => {
+                self.report(Event::Refused(why.clone()));
+                self.enter(Phase::Dismissed(why.to_string()));
             }
             Step::Refuse(_) if self.is_ending_loss => self.close_unended(),
             Step::Refuse(why) => self.note_refused(why),
@@ -180,7 +206,7 @@ impl Lifetime {
         let refusal = match why {
             Refused::Misplaced => {
                 let transaction = &self.transaction;
-                if (transaction.has_begun() || !transaction.autocommits())
+                if (transaction.has_begun() || transaction.awaits_own_end())
                     && !self.has_transaction_tickets()
                 {
                     self.lose(Cause::Refused);

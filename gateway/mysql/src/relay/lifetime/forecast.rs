@@ -11,8 +11,22 @@ pub(super) struct Outlook {
     /// Whether the transaction may have read or written a table.
     pub(super) is_used: bool,
     pub(super) autocommits: bool,
+    /// Whether the client has sent `BEGIN`, and has not ended that transaction itself.
+    pub(super) is_explicit: bool,
+    /// Whether the server has committed implicitly since the tickets were presented.
+    pub(super) has_outlasted: bool,
     pub(super) isolation: Isolation,
     pub(super) tables: Tables,
+}
+
+impl Outlook {
+    /// Returns the end that an implicit commit causes.
+    fn implicit_commit(&self) -> End {
+        match self.is_explicit || !self.autocommits {
+            true => End::Outlasted,
+            false => End::Implied,
+        }
+    }
 }
 
 /// The session's state with regard to `LOCK TABLES`.
@@ -31,9 +45,10 @@ pub(super) enum Tables {
 pub(super) enum End {
     #[default]
     None,
-    /// Autocommit ends the transaction, or `UNLOCK TABLES` does.
+    /// The server commits after `BEGIN` or with autocommit off, which ends no tickets.
+    Outlasted,
+    /// Autocommit ends the transaction, or DDL or `UNLOCK TABLES` does.
     Implied,
-    Ddl,
     /// `COMMIT`, `ROLLBACK`, or `BEGIN` inside a transaction. Another transaction may be open
     /// afterwards.
     Explicit,
@@ -57,10 +72,12 @@ pub(crate) struct Forecast {
     pub(super) level: Level,
     /// Whether a statement may use a table, or begin or end a transaction.
     pub(super) runs: bool,
-    /// Whether a statement that may use a table or begin a transaction follows the end.
+    /// Whether a statement that may use a table or begin a transaction follows the tickets' end.
     pub(super) continues_after_end: bool,
     /// Whether the command's own text may switch autocommit on.
     pub(super) may_autocommit: bool,
+    /// Whether a statement is `BEGIN`.
+    pub(super) begins: bool,
     /// The last statement that was read.
     last: Option<Effect>,
     statements: usize,
@@ -103,7 +120,7 @@ impl Forecast {
         if let Effect::Unread(_) = effect {
             self.has_unread_text = true;
         } else {
-            self.continues_after_end |= has_ended && !effect.is_inert();
+            self.continues_after_end |= self.end > End::Outlasted && !effect.is_inert();
             (self.statements, self.last) = (self.statements + 1, Some(effect));
         }
         if has_ended {
@@ -111,7 +128,9 @@ impl Forecast {
         }
         self.runs |= !effect.is_inert() || matches!(effect, Effect::Commit | Effect::Rollback);
         self.end = self.end.max(self.apply(effect));
+        self.after.has_outlasted |= self.end == End::Outlasted;
         self.may_autocommit |= effect.may_switch_autocommit_on();
+        self.begins |= matches!(effect, Effect::Begin { .. });
     }
 
     /// Updates the outlook for one statement, and returns how that ends the transaction.
@@ -122,7 +141,7 @@ impl Forecast {
             let is_alone = state.autocommits && !state.is_open;
             end_if(
                 is_alone && state.tables != Tables::LockedUnderTickets,
-                End::Implied,
+                state.implicit_commit(),
             )
         };
         match effect {
@@ -144,7 +163,10 @@ impl Forecast {
                 state.is_used |= reads_tables;
                 state.autocommits = autocommit.unwrap_or(state.autocommits);
                 match state.autocommits && !before.autocommits {
-                    true => End::Implied,
+                    true => {
+                        state.is_explicit = false;
+                        End::Implied
+                    }
                     // A `SET` of the isolation level prepares the next statement, and so must not
                     // use up the tickets.
                     false if reads_tables && isolation.is_none() => autocommit_ends(state),
@@ -156,7 +178,9 @@ impl Forecast {
                     state.isolation = state.isolation.or_of_session();
                 }
                 (state.is_open, state.is_used, state.tables) = (true, snapshot, Tables::Unlocked);
-                end_if(before.is_open, End::Explicit)
+                state.is_explicit = true;
+                let ends = before.is_open || before.is_explicit && before.has_outlasted;
+                end_if(ends, End::Explicit)
             }
             Effect::LockTables => {
                 state.isolation = state.isolation.or_of_session();
@@ -168,15 +192,17 @@ impl Forecast {
                 state.tables = Tables::Unlocked;
                 let commits = state.is_open && before.tables != Tables::Unlocked;
                 let was_deferred = before.tables == Tables::LockedUnderTickets;
-                end_if(commits || was_deferred && state.autocommits, End::Implied)
+                let ends = commits || was_deferred && state.autocommits;
+                end_if(ends, before.implicit_commit())
             }
             Effect::Commit | Effect::Rollback => {
                 (state.is_open, state.is_used, self.level) = (false, false, Level::Restored);
+                state.is_explicit = false;
                 End::Explicit
             }
             Effect::Commits => {
                 (state.is_open, state.is_used) = (false, true);
-                End::Ddl
+                before.implicit_commit()
             }
             Effect::Query { reads_tables } => {
                 state.is_used |= reads_tables;

@@ -27,6 +27,9 @@ pub(super) enum Cause {
     RolledBack,
     /// The gateway released the tickets, for a successor, before the transaction used a table.
     Revoked(Refusal),
+    /// The gateway released tickets that had outlasted a commit, and has refused no work since. All
+    /// of the client's work is committed, so its `COMMIT` may succeed.
+    Outlasted(Refusal),
     /// The gateway rolled the transaction back, and released its tickets.
     Undone(Refusal),
 }
@@ -47,6 +50,8 @@ pub(super) enum Verdict {
     /// The gateway rolls back, which ends the loss, and then forwards the command.
     EndAndPass,
     EndAndRefuse,
+    /// The command presents tickets, and this refusal closes the connection.
+    Close(Refusal),
 }
 
 impl Loss {
@@ -69,7 +74,7 @@ impl Loss {
     }
 
     pub(super) fn is_of_transaction(&self, transaction: &Transaction) -> bool {
-        self.span == Span::Open || !transaction.autocommits()
+        self.span == Span::Open || transaction.awaits_own_end()
     }
 
     /// Whether a rollback to a savepoint ends the loss. No savepoint can be set after a refusal, so
@@ -86,12 +91,17 @@ impl Loss {
     /// Records that the client has got [`Loss::error`].
     pub(super) fn reported(&mut self) {
         self.is_unreported = false;
+        if let Cause::Outlasted(why) = &self.cause {
+            self.cause = Cause::Revoked(why.clone());
+        }
     }
 
     /// Returns the error for a refused command.
     pub(super) fn error(&self) -> Refused {
         Refused::Lost(match &self.cause {
-            Cause::Revoked(why) | Cause::Undone(why) => return Refused::Tickets(why.clone()),
+            Cause::Revoked(why) | Cause::Outlasted(why) | Cause::Undone(why) => {
+                return Refused::Tickets(why.clone());
+            }
             Cause::Refused => {
                 "its transaction's ticket was refused. Send ROLLBACK, or present a current ticket."
             }
@@ -128,9 +138,17 @@ impl Loss {
         let commits_implicitly = switches_on || matches!(first, Effect::Begin { .. });
         match (special, first) {
             // No ticket can bring back the work that the gateway has rolled back.
-            (Some(Special::Present(_)), _) if self.is_undone() => Verdict::Refuse,
+            (Some(Special::Present(tickets)), _) if let Cause::Undone(why) = &self.cause => {
+                match why {
+                    Refusal::Stale { .. } if !tickets.is_empty() => Verdict::Close(why.clone()),
+                    _ => Verdict::Refuse,
+                }
+            }
             (Some(_), _) => pass_if(is_reported),
             (_, Effect::Rollback) if is_rest_inert => Verdict::EndAndPass,
+            (_, Effect::Commit) if is_rest_inert && matches!(self.cause, Cause::Outlasted(_)) => {
+                Verdict::EndAndPass
+            }
             (_, Effect::Commit) => Verdict::EndAndRefuse,
             (_, Effect::Savepoint) if self.cause != Cause::RolledBack => Verdict::Refuse,
             (_, Effect::RollbackTo | Effect::ReleaseSavepoint) => {

@@ -4,10 +4,14 @@
 //! A further ticket for a transaction adds to its earlier ones, and to those of the login. After
 //! `SET a`, `SET b`, the successor of either lock stops the transaction, while guard rules see only
 //! b and the login's locks.
+//!
+//! A stale ticket closes the connection, so that a client which ignores the error cannot continue
+//! as an ordinary writer.
 
 use lockd_fence::refusal::Refusal;
 
 use super::counted::Counted;
+use super::forecast::Forecast;
 use super::loss::{Cause, Loss, Span};
 use super::transaction::Tickets;
 use super::{Event, Lifetime, Output, Own, Phase, Request};
@@ -53,18 +57,28 @@ impl Held {
 
 impl Lifetime {
     /// Whether a command presents an empty ticket that can only be a mistake, such as an unset
-    /// variable. The other empty forms have to pass:
+    /// variable. After `BEGIN`, that is each one in a transaction without tickets. The other empty
+    /// forms have to pass:
     ///
     /// - Wrapped pools withdraw tickets that a statement may have used up. After an interruption,
-    ///   Python's pool also does so in a transaction that has never had any.
+    ///   Python's pool also does so with autocommit off, in a transaction that has never had any.
     /// - Flyway sets the connection's variables to `NULL`, and in MySQL those of all connections.
-    pub(super) fn is_empty_ticket(&self, command: Command<'_>, special: Option<&Special>) -> bool {
-        let is_in_transaction = self.transaction.has_begun() || !self.transaction.autocommits();
+    ///   It switches autocommit off, and sends no `BEGIN`.
+    pub(super) fn is_empty_ticket(
+        &self,
+        command: Command<'_>,
+        special: Option<&Special>,
+        forecast: &Forecast,
+    ) -> bool {
+        let transaction = &self.transaction;
+        let lacks_ticket = (transaction.is_explicit() || forecast.begins) && !self.is_counting();
+        let is_in_transaction = transaction.has_begun() || !transaction.autocommits();
         match special {
             Some(Special::Present(it)) if it.is_empty() => {
-                !self.has_presented && !is_in_transaction
+                lacks_ticket || !self.has_presented && !is_in_transaction
             }
             Some(Special::Present(it)) => it.trim_ascii().is_empty(),
+            _ if lacks_ticket => command.has_null_ticket(),
             _ => self.is_mariadb && !self.has_presented && command.is_null_ticket(),
         }
     }
@@ -233,7 +247,7 @@ impl Lifetime {
         let Some(held) = self.held.take() else {
             return;
         };
-        let sequence = held.sequence();
+        let (sequence, is_withdrawal) = (held.sequence(), held.tickets().is_empty());
         match outcome {
             Ok(()) => {
                 let count = self.registration.locks.len();
@@ -246,7 +260,8 @@ impl Lifetime {
             Err(refusal) => {
                 self.reply(messages::refusal(sequence, &refusal));
                 self.report(Event::Refused(refusal.clone()));
-                if self.registration.is_unsettled {
+                let is_stale = matches!(refusal, Refusal::Stale { .. }) && !is_withdrawal;
+                if is_stale || self.registration.is_unsettled {
                     return self.enter(Phase::Dismissed(refusal.to_string()));
                 }
             }
@@ -300,7 +315,9 @@ impl Lifetime {
 
     /// Records the loss of the transaction's tickets.
     pub(super) fn lose(&mut self, cause: Cause) {
-        let span = match self.transaction.has_begun() {
+        let transaction = &self.transaction;
+        let has_begun = transaction.is_explicit() && transaction.has_outlasted();
+        let span = match has_begun || transaction.has_begun() {
             true => Span::Open,
             false => Span::Next,
         };

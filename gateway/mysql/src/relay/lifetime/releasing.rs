@@ -75,6 +75,9 @@ impl Lifetime {
                 self.report(Event::RolledBack(reason.clone()));
                 Cause::Undone(reason)
             }
+            _ if self.transaction.has_outlasted() && self.loss.is_none() => {
+                Cause::Outlasted(reason)
+            }
             _ => Cause::Revoked(reason),
         };
         self.loss.take_if(|loss| !loss.is_undone());

@@ -3,16 +3,20 @@
 //! Tickets that end too early let a stale write through, while tickets that end too late only fence
 //! more work than necessary. So they end only on the evidence of a complete answer:
 //!
-//! | the answer's status  | the tickets end if                                                   |
-//! |----------------------|----------------------------------------------------------------------|
-//! | in a transaction     | unambiguous text has replaced the transaction, as `COMMIT AND CHAIN` |
-//! | idle, autocommit on  | a transaction was open, or a statement has used them up              |
-//! | idle, autocommit off | unambiguous text has ended the transaction; never a procedure        |
-//! | none (an error)      | the server then says that it is idle: see [`Transaction::recovered`] |
+//! | the answer's status    | the tickets end if                                                  |
+//! |------------------------|---------------------------------------------------------------------|
+//! | in a transaction       | unambiguous text has replaced the transaction, as `COMMIT AND CHAIN`|
+//! | idle, in autocommit    | a transaction was open, or a statement has used them up             |
+//! | idle, after `BEGIN` or | unambiguous text has ended the transaction, or has switched         |
+//! | with autocommit off    | autocommit on; never DDL or a procedure                             |
+//! | none (an error)        | the server then says that it is idle: see [`Transaction::recovered`]|
 //!
-//! With autocommit off, the server reports a transaction only once a table was used, and drivers
-//! skip `COMMIT` and `ROLLBACK` until then. So the gateway reports an open transaction from the
-//! presentation until the client ends it, even if a procedure has committed meanwhile.
+//! So tickets *outlast* an implicit commit if the client has a transaction of its own to end. The
+//! client's next tickets replace them, because a pool's next borrower may present those.
+//!
+//! Drivers skip `COMMIT` and `ROLLBACK` while the server reports no transaction, as it does after
+//! an implicit commit, and with autocommit off until a table was used. So the gateway reports an
+//! open transaction from the presentation until the client ends it.
 
 use super::forecast::{End, Forecast, Level, Outlook, Tables};
 use crate::wire::response::{
@@ -33,6 +37,11 @@ pub(crate) struct Transaction {
     /// Whether the client has had autocommit off under the current tickets, and has not switched it
     /// on itself. A procedure that does so ends no tickets.
     stays_manual: bool,
+    /// Whether the client has sent `BEGIN`, and has not ended that transaction itself. Without
+    /// tickets, an implicit commit ends it too, because drivers then skip their `COMMIT`.
+    is_explicit: bool,
+    /// Whether the current tickets have outlasted a commit, and have no uncommitted work.
+    has_outlasted: bool,
 }
 
 /// How far the session's transaction has got.
@@ -106,6 +115,8 @@ impl Transaction {
             status,
             is_outdated: true,
             stays_manual: false,
+            is_explicit: false,
+            has_outlasted: false,
         }
     }
 
@@ -132,7 +143,27 @@ impl Transaction {
 
     /// Whether the tickets' transaction has begun, although the server does not report it.
     pub(super) fn is_unreported(&self) -> bool {
-        self.has_valid_tickets() && !self.has_begun() && !self.autocommits()
+        self.has_valid_tickets() && !self.has_begun() && self.awaits_own_end()
+    }
+
+    /// Whether the client is after `BEGIN`, even if the server has committed since.
+    pub(super) fn is_explicit(&self) -> bool {
+        self.is_explicit
+    }
+
+    /// Whether the client takes its statements for one transaction, which it has to end itself.
+    pub(super) fn awaits_own_end(&self) -> bool {
+        self.is_explicit || !self.autocommits()
+    }
+
+    /// Whether the tickets have outlasted a commit, and have no uncommitted work.
+    pub(super) fn has_outlasted(&self) -> bool {
+        self.has_outlasted
+    }
+
+    /// Whether a presentation or withdrawal first ends the tickets, as the server has committed.
+    pub(super) fn is_replaced(&self, is_withdrawal: bool) -> bool {
+        self.has_outlasted || is_withdrawal && self.is_explicit && self.is_unreported()
     }
 
     /// Whether the server has an open transaction, or will have one after a deferred `BEGIN`.
@@ -186,6 +217,8 @@ impl Transaction {
             is_open: self.has_begun(),
             is_used: matches!(self.stage, Stage::Used | Stage::Unknown),
             autocommits: self.autocommits(),
+            is_explicit: self.is_explicit,
+            has_outlasted: self.has_outlasted,
             isolation: self.isolation,
             tables: self.tables,
         };
@@ -195,11 +228,22 @@ impl Transaction {
     pub(super) fn set_tickets(&mut self, tickets: Tickets) {
         self.tickets = tickets;
         self.stays_manual &= self.has_valid_tickets();
+        self.has_outlasted &= self.has_valid_tickets();
         self.set_tables(self.tables);
     }
 
     pub(super) fn defer_begin(&mut self) {
-        self.stage = Stage::Deferred;
+        (self.stage, self.is_explicit) = (Stage::Deferred, true);
+    }
+
+    /// Records that the client owes no `COMMIT` or `ROLLBACK` for its `BEGIN`.
+    pub(super) fn forget_begin(&mut self) {
+        self.is_explicit = false;
+    }
+
+    /// Ends tickets that have outlasted a commit.
+    pub(super) fn drop_outlasting(&mut self) {
+        self.end_if(true);
     }
 
     /// Records the successful answer to a command, whose last result has this status. Returns
@@ -214,20 +258,32 @@ impl Transaction {
             true => forecast.end,
             false => End::None,
         };
-        let has_ended = if is_open {
+        let has_switched_on = was_manual && autocommits;
+        let is_own_end = stated_end == End::Explicit || has_switched_on;
+        self.is_explicit = if is_open {
+            let chains = forecast.ends_with(Effect::Commit) || forecast.ends_with(Effect::Rollback);
+            let continues = chains || forecast.end != End::Explicit;
+            forecast.after.is_explicit || self.is_explicit && continues
+        } else if has_switched_on || was_open && !self.has_valid_tickets() {
+            false
+        } else if forecast.is_confirmed_by(results.count) {
+            forecast.after.is_explicit
+        } else {
+            self.is_explicit
+        };
+        let has_committed = if is_open {
             stated_end == End::Explicit
         } else if forecast.leaves_tables_locked() {
             false
         } else if autocommits {
             was_open || forecast.end != End::None || was_manual
         } else {
-            // A procedure that commits or handles a deadlock also leaves the session idle, and its
-            // client continues as if the transaction were intact.
-            stated_end >= End::Ddl
-                || was_open && stated_end == End::Implied
-                || !was_open && forecast.is_only(Effect::Maintenance)
+            was_open || stated_end != End::None || forecast.is_only(Effect::Maintenance)
         };
-        let has_closed = !is_open && (has_ended || was_open);
+        // A procedure that commits or handles a deadlock also leaves the session idle, and its
+        // client continues as if the transaction were intact.
+        let has_ended = has_committed && (is_own_end || autocommits && !self.is_explicit);
+        let has_closed = !is_open && (has_committed || was_open);
         self.isolation = match forecast.level {
             Level::Unchanged if has_closed => forecast.after.isolation.or_of_session(),
             Level::Restored if has_closed => Isolation::OfSession,
@@ -235,6 +291,7 @@ impl Transaction {
         };
         self.set_tables(forecast.after.tables);
         self.take_status(status, forecast.after.is_used);
+        self.outlast_if(has_committed);
         self.end_if(has_ended)
     }
 
@@ -247,6 +304,7 @@ impl Transaction {
     ) -> Failure {
         let was_open = self.has_begun() || results.saw_open;
         self.is_outdated = true;
+        self.is_explicit |= forecast.begins && results.saw_open;
         if forecast.runs {
             self.stage = if was_open {
                 Stage::Used
@@ -271,9 +329,9 @@ impl Transaction {
 
     /// Records the status that the gateway has requested after a failure.
     ///
-    /// With autocommit off, the client's next statement silently begins a new transaction, and the
-    /// client believes that its tickets still apply. So the tickets end only if the client's own
-    /// `COMMIT` or `ROLLBACK` has failed, or if the gateway will refuse the next statement.
+    /// After `BEGIN` or with autocommit off, the client believes that its tickets still apply. So
+    /// they end only if the client's own `COMMIT` or `ROLLBACK` has failed, or if the gateway will
+    /// refuse the next statement.
     pub(super) fn recovered(&mut self, failure: &Failure, status: u16) -> Recovery {
         let Failure {
             forecast,
@@ -283,18 +341,21 @@ impl Transaction {
         self.note_autocommit(&forecast, status);
         self.refreshed(status);
         let is_own_end = forecast.is_only(Effect::Commit) || forecast.is_only(Effect::Rollback);
-        let had_transaction = was_open || forecast.after.is_open || !self.autocommits();
+        let had_transaction = was_open || forecast.after.is_open || self.awaits_own_end();
+        let has_committed = was_open || self.autocommits() && forecast.end != End::None;
         let recovery = if self.has_begun() {
             Recovery::Continues
         } else if may_roll_back && had_transaction && !is_own_end {
             Recovery::RolledBack
         } else if forecast.leaves_tables_locked() {
             Recovery::Continues
-        } else if is_own_end && (was_open || may_roll_back)
-            || self.autocommits() && (was_open || forecast.end != End::None)
-        {
+        } else if is_own_end && (was_open || may_roll_back) {
+            self.is_explicit = false;
+            Recovery::Ended
+        } else if has_committed && !self.awaits_own_end() {
             Recovery::Ended
         } else {
+            self.outlast_if(has_committed && !is_own_end);
             Recovery::Continues
         };
         if !self.has_begun() && (was_open || recovery != Recovery::Continues) {
@@ -311,7 +372,7 @@ impl Transaction {
 
     /// Records the gateway's own `ROLLBACK`, which ends the tickets.
     pub(super) fn abandoned(&mut self, status: u16) {
-        self.isolation = Isolation::OfSession;
+        (self.isolation, self.is_explicit) = (Isolation::OfSession, false);
         self.take_status(status, false);
         self.end_if(true);
     }
@@ -324,7 +385,7 @@ impl Transaction {
     /// Forgets the state that the server drops when it resets a session.
     pub(super) fn reset(&mut self) {
         (self.stage, self.tables) = (Stage::Outside, Tables::Unlocked);
-        self.isolation = Isolation::OfSession;
+        (self.isolation, self.is_explicit) = (Isolation::OfSession, false);
     }
 
     fn note_autocommit(&mut self, forecast: &Forecast, status: u16) {
@@ -340,6 +401,14 @@ impl Transaction {
             (true, false) => Stage::Begun,
             (false, _) => Stage::Outside,
         };
+        self.has_outlasted &= self.stage != Stage::Used;
+    }
+
+    /// Notes that the tickets have outlasted a commit. If a procedure has switched autocommit on,
+    /// only these tickets keep that from counting, so no others may replace them.
+    fn outlast_if(&mut self, has_committed: bool) {
+        self.has_outlasted |= has_committed && self.has_valid_tickets();
+        self.has_outlasted &= !self.stays_manual;
     }
 
     fn set_tables(&mut self, tables: Tables) {

@@ -19,6 +19,8 @@ pub(super) struct Statement(
 pub(super) enum Intent {
     /// Presents tickets for the transaction, or withdraws them.
     Present(&'static str),
+    /// Sets the transaction's ticket to `NULL`, which withdraws none.
+    Null,
     /// Presents tickets for the session, which the gateway must refuse.
     SessionTicket,
     Work,
@@ -54,6 +56,14 @@ pub(super) struct Client {
     login: Locks,
     /// Whether the client has sent a ticket for its session, and so believes that it is fenced.
     has_session_ticket: bool,
+    /// Whether the client has ignored the refusal of a stale ticket.
+    has_stale_ticket: bool,
+    /// Whether a transaction without tickets has ended, and no answer has shown that yet.
+    is_over: bool,
+    /// Whether the latest answer with a status has reported a transaction.
+    seems_open: bool,
+    /// Whether the client has sent `BEGIN`, and has not ended that transaction itself.
+    is_explicit: bool,
     /// Whether the client has switched autocommit off.
     is_manual: bool,
     is_open: bool,
@@ -74,6 +84,23 @@ struct Transaction {
     is_announced: bool,
     is_used: bool,
     locks_tables: bool,
+    /// Whether the server has visibly committed since the tickets were presented.
+    has_outlasted: bool,
+}
+
+impl Transaction {
+    fn is_replaceable(&self) -> bool {
+        self.has_outlasted && !self.is_used
+    }
+
+    fn withdraw(&mut self, login: Locks) {
+        let is_announced = !login.is_empty();
+        *self = Transaction {
+            is_announced,
+            locks_tables: self.locks_tables && is_announced && !self.has_outlasted,
+            ..Transaction::default()
+        };
+    }
 }
 
 impl std::fmt::Debug for Statement {
@@ -94,8 +121,8 @@ impl Client {
         self.login
     }
 
-    pub(super) fn has_session_ticket(&self) -> bool {
-        self.has_session_ticket
+    pub(super) fn must_be_dismissed(&self, server: &Server) -> bool {
+        self.has_session_ticket || self.has_stale_ticket && !server.is_closed()
     }
 
     pub(super) fn is_waiting(&self) -> bool {
@@ -116,7 +143,7 @@ impl Client {
 
     /// Returns the locks that must fence a write which the server runs now.
     pub(super) fn locks_of_write(&self, fence: &Fence) -> Result<Locks, Fault> {
-        if self.has_session_ticket || self.transaction.is_refused {
+        if self.has_session_ticket || self.has_stale_ticket || self.transaction.is_refused {
             return Err(Fault::UnfencedWrite);
         }
         match fence.bound().without(self.locks()).is_empty() {
@@ -147,6 +174,11 @@ impl Client {
             (Intent::SessionTicket, Outcome::Refused(5)) => return Ok(()),
             (Intent::SessionTicket, _) => return Err(Fault::SurvivingSession),
             (Intent::Present(" "), Outcome::Done) => return Err(Fault::UnfencedWrite),
+            (Intent::Present("") | Intent::Null, Outcome::Done)
+                if self.is_explicit && self.transaction.tickets.is_empty() =>
+            {
+                return Err(Fault::UnfencedWrite);
+            }
             (Intent::Rollback, Outcome::Done) | (_, Outcome::Refused(1 | 4))
                 if server.is_closed() =>
             {
@@ -168,7 +200,7 @@ impl Client {
         }
         if !self.transaction.is_announced {
             self.is_manual = server.is_manual();
-        } else if self.is_manual
+        } else if (self.is_manual || self.is_explicit)
             && !self.transaction.tickets.is_empty()
             && outcome == Outcome::Done
             && ok_status(payload).is_some_and(|status| status & IN_TRANSACTION == 0)
@@ -185,19 +217,28 @@ impl Client {
 
     fn refused(&mut self, intent: Intent, code: u8) {
         let it = &mut self.transaction;
+        self.is_open |= code == 5 && self.seems_open && it.tickets.is_empty();
         match intent {
+            Intent::Null => {
+                it.has_failed = true;
+                it.is_refused |= it.tickets.is_empty();
+            }
             Intent::Present(tickets) => {
+                self.has_stale_ticket |= code == 1 && !tickets.is_empty();
+                if code != 5 && it.is_replaceable() {
+                    it.withdraw(self.login);
+                }
                 it.has_failed = true;
                 it.is_announced |= !self.login.is_empty();
                 let is_withdrawal = tickets.is_empty() && code != 5;
                 it.is_refused |= !is_withdrawal && (code == 1 || it.tickets.is_empty());
             }
             Intent::Commit => {
-                self.is_open = false;
+                (self.is_open, self.is_explicit, self.seems_open) = (false, false, false);
                 self.end();
             }
             Intent::Work | Intent::Deadlock | Intent::Ddl | Intent::LockTables
-                if !self.is_manual && !self.is_open && code != 5 =>
+                if !self.is_manual && !self.is_open && !self.is_explicit && code != 5 =>
             {
                 self.end();
             }
@@ -207,43 +248,73 @@ impl Client {
 
     fn ran(&mut self, intent: Intent, is_done: bool, server: &Server) {
         let (was_open, it) = (self.is_open, &mut self.transaction);
+        let may_end = !matches!(intent, Intent::Begin | Intent::Present(_) | Intent::Neutral);
+        self.is_over |= may_end && !(server.is_open() || it.is_announced || it.is_refused);
+        if is_done {
+            self.is_explicit &= !std::mem::take(&mut self.is_over) || server.is_open();
+        }
+        // Under a ticket, the gateway asks for the status after an error.
+        if is_done || it.is_announced {
+            self.seems_open = server.is_open() || intent == Intent::Begin;
+        }
+        let awaits_own_end = self.is_manual || self.is_explicit;
         if !matches!(
             intent,
-            Intent::Neutral | Intent::Malformed | Intent::Autocommit(_) | Intent::RollbackTo
+            Intent::Neutral
+                | Intent::Null
+                | Intent::Malformed
+                | Intent::Autocommit(_)
+                | Intent::RollbackTo
         ) {
             self.is_open = server.is_open() || intent == Intent::Begin;
         }
         let has_ended = match intent {
             Intent::Present("") if !it.is_used => {
-                let is_announced = !self.login.is_empty();
-                *it = Transaction {
-                    is_announced,
-                    locks_tables: it.locks_tables && is_announced,
-                    ..Transaction::default()
-                };
+                if self.is_explicit && (it.has_outlasted || !server.is_open()) {
+                    (self.is_explicit, self.is_manual) = (false, server.is_manual());
+                    it.locks_tables = false;
+                }
+                it.withdraw(self.login);
                 false
             }
             Intent::Present(tickets) => {
+                if it.is_replaceable() {
+                    it.withdraw(self.login);
+                }
                 it.tickets = it.tickets.with(Locks::of(tickets));
                 it.is_announced |= !it.tickets.is_empty();
                 (it.is_refused, it.has_failed) = (false, false);
                 false
             }
-            Intent::Deadlock if !it.tickets.is_empty() && (was_open || self.is_manual) => {
+            Intent::Deadlock if !it.tickets.is_empty() && (was_open || awaits_own_end) => {
                 *it = Transaction::default();
                 (it.is_refused, it.has_failed, self.is_open) = (true, true, true);
                 false
             }
-            Intent::Ddl if is_done => true,
+            Intent::Deadlock if it.tickets.is_empty() && (was_open || awaits_own_end) => {
+                self.is_explicit &= !it.is_announced;
+                true
+            }
             Intent::Work | Intent::Deadlock | Intent::Ddl => {
                 it.is_used = self.is_open;
-                !self.is_manual && !self.is_open && !it.locks_tables
+                let is_ddl = intent == Intent::Ddl && is_done;
+                let is_idle = !self.is_open && !it.locks_tables;
+                let commits = is_ddl || is_idle && (was_open || !self.is_manual);
+                let has_switched = self.is_manual && !server.is_manual();
+                it.has_outlasted = (it.has_outlasted || commits)
+                    && it.is_announced
+                    && !(it.is_used || has_switched);
+                commits && !awaits_own_end
             }
             Intent::Begin => {
                 it.locks_tables = false;
-                was_open
+                let was_explicit = std::mem::replace(&mut self.is_explicit, true);
+                was_open || was_explicit && it.has_outlasted
             }
-            Intent::Commit | Intent::Rollback => true,
+            Intent::Commit | Intent::Rollback => {
+                self.is_explicit &= self.is_open;
+                true
+            }
             Intent::RollbackTo => {
                 it.is_refused &= !is_done;
                 false
@@ -252,15 +323,21 @@ impl Client {
                 let commits =
                     std::mem::replace(&mut self.is_manual, !is_on) && is_on && !server.is_open();
                 self.is_open &= !commits;
+                self.is_explicit &= !commits;
                 commits
             }
             Intent::LockTables => {
                 (it.locks_tables, it.is_used) = (it.is_announced, self.is_open);
+                it.has_outlasted &= !it.is_used;
                 false
             }
             Intent::UnlockTables => {
                 let was_locked = std::mem::take(&mut it.locks_tables);
-                if was_open && !self.is_open || was_locked && !self.is_manual {
+                let commits = was_open && !self.is_open || was_locked && !self.is_manual;
+                if commits && awaits_own_end {
+                    it.has_outlasted |= it.is_announced && !it.is_refused;
+                    it.is_used = false;
+                } else if commits {
                     // The tickets end, but an error still needs its rollback.
                     *it = Transaction {
                         has_failed: it.has_failed,
@@ -273,7 +350,7 @@ impl Client {
                 *self = Client::new(self.login);
                 false
             }
-            Intent::Neutral | Intent::SessionTicket => false,
+            Intent::Neutral | Intent::Null | Intent::SessionTicket => false,
             Intent::Malformed => {
                 it.is_used |= server.is_open();
                 false

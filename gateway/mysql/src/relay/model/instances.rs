@@ -19,6 +19,7 @@ queries! {
     SESSION: "set @fence_ticket='b'", Intent::SessionTicket, [];
     CLEAR: "set @fence_ticket=''", Intent::Neutral, [];
     NULL: "set @fence_ticket=null", Intent::Neutral, [];
+    NO_TICKET: "set @fence_transaction_ticket=null", Intent::Null, [];
     WRITE: "delete from t", Intent::Work, [Write];
     ERROR: "delete from missing", Intent::Work, [Fail(1146)];
     DEADLOCK: "delete from u", Intent::Deadlock, [Rollback, Fail(1213)];
@@ -60,7 +61,7 @@ fn with(contended: &'static str, further: &[&'static Statement]) -> Instance {
 }
 
 #[test]
-fn procedures_end_a_ticket_only_with_autocommit() {
+fn procedures_end_a_ticket_only_in_autocommit() {
     with(
         "a",
         &[
@@ -107,8 +108,13 @@ fn a_further_ticket_adds_to_earlier_ones() {
 }
 
 #[test]
-fn a_blank_ticket_unfences_no_write() {
-    with("a", &[MANUAL, BLANK, WITHDRAW]).check();
+fn a_new_ticket_replaces_one_that_has_outlasted_a_commit() {
+    with("a b", &[MANUAL, B, WITHDRAW, DDL]).check();
+}
+
+#[test]
+fn an_empty_ticket_unfences_no_write() {
+    with("a", &[MANUAL, BLANK, WITHDRAW, NO_TICKET]).check();
 }
 
 #[test]

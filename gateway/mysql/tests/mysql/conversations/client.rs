@@ -357,11 +357,11 @@ impl Answer {
         }
     }
 
-    /// Sets the flag of an open transaction wherever autocommit is off.
-    pub(super) fn open_implicit_transaction(&mut self) {
+    /// Sets the flag of an open transaction wherever autocommit is off, or everywhere.
+    pub(super) fn open_implicit_transaction(&mut self, is_after_begin: bool) {
         for packet in &mut self.0 {
             if let Packet::Status(bytes) = packet
-                && bytes[STATUS] & AUTOCOMMIT == 0
+                && (is_after_begin || bytes[STATUS] & AUTOCOMMIT == 0)
             {
                 bytes[STATUS] |= IN_TRANSACTION;
             }

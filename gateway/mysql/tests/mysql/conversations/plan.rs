@@ -63,6 +63,8 @@ pub(super) struct Step {
     /// The rows that the step inserts.
     pub(super) rows: Range<u64>,
     pub(super) has_named_gate: bool,
+    /// Whether the gateway may report a transaction that the server has committed implicitly.
+    pub(super) outlasts_commit: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -98,11 +100,13 @@ impl Plan {
     }
 
     /// Whether the plan has a failing statement, then the same ticket again, and then a ping.
-    pub(super) fn pings_after_error(&self) -> bool {
+    pub(super) fn pings_after_error(&self, is_fenced: bool) -> bool {
         (2..self.steps.len()).any(|step| {
+            let error = &self.steps[step - 2];
             self.steps[step].command == Command::Ping
                 && self.repeats_tickets(step - 1)
-                && self.steps[step - 2].fails
+                && error.fails
+                && error.fenced_by.is_empty() != is_fenced
         })
     }
 

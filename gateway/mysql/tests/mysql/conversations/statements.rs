@@ -133,7 +133,7 @@ pub(super) const INSIDE: &[Statement] = &[
     plain("do 1 /*!99999 ; commit and chain */"),
     plain("prepare never_run from 'commit'"),
     plain("unlock tables"),
-    plain("set @fence_ticket = null, @fence_transaction_ticket = null"),
+    plain("set @fence_ticket = null"),
     writes(1, "set @n = put_{n}({row})"),
     writes(1, "do put_{n}({row})"),
     plain("create temporary table if not exists scratch (id int)"),
@@ -149,7 +149,7 @@ pub(super) const BEFORE_ANY_TABLE: &[Statement] = &[
     plain("select now() > 0"),
     plain("call idle()").preparable(),
     plain("call missing()").failing(),
-    plain("set @fence_transaction_ticket = null, @fence_ticket = null"),
+    plain("set @fence_scope = null, @fence_ticket = null"),
     plain("show tables like 'free'"),
 ];
 

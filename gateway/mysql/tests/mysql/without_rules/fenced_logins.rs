@@ -61,7 +61,10 @@ async fn no_command_removes_the_locks_of_a_login() {
 /// as [`USER`] under a token of that lock.
 pub(super) async fn assert_no_escape(bed: &MysqlBed, log_in: impl AsyncFn(u64) -> Conn) {
     let second = serve(bed).await;
-    let [other, stale] = [5, 4].map(|token| bed.present(&[("other", token)]));
+    let (other, invalid) = (
+        bed.present(&[("other", 5)]),
+        "set @fence_transaction_ticket = 'x'",
+    );
     let withdraw = bed.present(&[]);
     let escapes: [&[&str]; 16] = [
         &[],
@@ -69,23 +72,23 @@ pub(super) async fn assert_no_escape(bed: &MysqlBed, log_in: impl AsyncFn(u64) -
         &["set @fence_ticket = null"],
         &[&other],
         &[&other, CLEAR],
-        &[&stale, "select 1", CLEAR],
+        &[invalid, "select 1", CLEAR],
         &[RESET],
         &[SAME_USER],
         &[BARE_USER, RESET],
         &[&other, &withdraw],
-        &["begin", &withdraw],
+        &[MANUAL, &withdraw],
         &["begin", &other],
         &["begin", &other, "commit"],
         &[MANUAL, &other, &withdraw],
-        &["begin", &stale, "rollback"],
+        &["begin", invalid, "rollback"],
         &[&other, "select 1", CLEAR],
     ];
     for (token, escape) in (10..).step_by(2).zip(escapes) {
         let mut old = log_in(token).await;
         for sql in escape {
             let result = step(&mut old, sql).await;
-            assert_eq!(result.is_err(), *sql == stale, "{escape:?}: {result:?}");
+            assert_eq!(result.is_err(), *sql == invalid, "{escape:?}: {result:?}");
         }
         run_all(&mut old, &[WRITE]).await;
         overtake(bed, &second, token + 1).await;

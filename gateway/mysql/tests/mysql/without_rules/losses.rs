@@ -1,29 +1,29 @@
 //! A writer that loses its ticket does not become an ordinary writer.
 
-use gateway_fixtures::mysql::{MysqlBed, code, refused, run, run_all};
+use gateway_fixtures::mysql::{MysqlBed, assert_stale, code, refused, run, run_all};
 use mysql_async::consts::StatusFlags;
 
 use super::{MANUAL, READ_COMMITTED, WRITE, job, serve, writes};
 
 /// Each step is a statement or a word for one, with the expected SQLSTATE behind a colon. The
 /// number counts the committed writes.
-const SCRIPTS: [(&str, i64); 15] = [
+const SCRIPTS: [(&str, i64); 30] = [
     (
-        "begin, stale:FN001, write:FN002, write:FN002, commit:FN002, write",
+        "begin, invalid:FN003, write:FN002, write:FN002, commit:FN002, write",
         1,
     ),
-    ("begin, write, stale:FN001, commit:FN002, commit", 0),
-    ("begin, write, stale:FN001, begin, write, commit", 1),
+    ("begin, write, invalid:FN003, commit:FN002, commit", 0),
+    ("begin, write, invalid:FN003, begin, write, commit", 1),
     (
-        "begin, stale:FN001, savepoint a:FN002, drop table free:FN002, valid, write, commit",
-        1,
-    ),
-    (
-        "begin, savepoint a, stale:FN001, rollback to a, write, commit",
+        "begin, invalid:FN003, savepoint a:FN002, drop table free:FN002, valid, write, commit",
         1,
     ),
     (
-        "begin, set @fence_transaction_ticket = 'x':FN003, write:FN002, empty, write, commit",
+        "begin, savepoint a, invalid:FN003, rollback to a, write, commit",
+        1,
+    ),
+    (
+        "manual, invalid:FN003, write:FN002, empty, write, commit",
         1,
     ),
     (
@@ -31,12 +31,12 @@ const SCRIPTS: [(&str, i64); 15] = [
         1,
     ),
     (
-        "manual, stale:FN001, select 1, write:FN002, set autocommit = 1, write",
+        "manual, invalid:FN003, select 1, write:FN002, set autocommit = 1, write",
         1,
     ),
-    ("stale:FN001, write:FN002, write", 1),
+    ("invalid:FN003, write:FN002, write", 1),
     (
-        "stale:FN001, begin, write:FN002, write:FN002, rollback, write",
+        "invalid:FN003, begin, write:FN002, write:FN002, rollback, write",
         1,
     ),
     ("valid, overtake, write:FN001, write", 1),
@@ -53,7 +53,51 @@ const SCRIPTS: [(&str, i64); 15] = [
         1,
     ),
     (
-        "begin, valid, savepoint a, stale:FN001, rollback to a, write, overtake, commit:FN001",
+        "begin, valid, savepoint a, invalid:FN003, rollback to a, write, overtake, commit:FN001",
+        0,
+    ),
+    (
+        "begin, invalid:FN003, empty:FN005, write:FN002, commit:FN002",
+        0,
+    ),
+    // Tickets outlast an implicit commit, until the client ends its transaction.
+    (
+        "begin, valid, ddl, write, overtake, write:FN001, write:FN001, commit:FN001, write",
+        2,
+    ),
+    (
+        "valid, begin, ddl, overtake, ddl:FN001, write:FN001, rollback, write",
+        1,
+    ),
+    (
+        "manual, valid, ddl, write, overtake, commit:FN001, write, commit",
+        1,
+    ),
+    (
+        "begin, valid, call ends(), overtake, write:FN001, begin, write, commit",
+        1,
+    ),
+    ("begin, valid, write, ddl, overtake, commit, write", 2),
+    ("begin, valid, ddl, commit, overtake, write", 1),
+    ("begin, valid, ddl, empty, overtake, write", 1),
+    ("valid, ddl, overtake, write", 1),
+    (
+        "begin; drop table missing; commit:42S02, valid, write, overtake, write",
+        2,
+    ),
+    ("begin, ddl, valid, write, overtake, write", 2),
+    // A new ticket replaces one that has only outlasted a commit, and adds to one with work.
+    (
+        "begin, other, ddl, valid, write, overtake, write:FN001, rollback",
+        1,
+    ),
+    (
+        "begin, valid, ddl, other, overtake, write, write, commit",
+        2,
+    ),
+    ("manual, valid, ddl, overtake, other, write, commit", 1),
+    (
+        "manual, valid, ddl, write, other, overtake, commit:FN001",
         0,
     ),
 ];
@@ -63,7 +107,7 @@ async fn work_is_refused_for_as_long_as_the_lost_ticket_would_have_lasted() {
     let bed = MysqlBed::new().await;
     let gateway = serve(&bed).await;
     let (mut successor, mut expected) = (bed.app(&gateway).await, 0);
-    run_all(&mut successor, &[&job(&bed, 9), "rollback"]).await;
+    run_all(&mut bed.admin().await, &["create procedure ends() commit"]).await;
     for ((script, committed), token) in SCRIPTS.into_iter().zip(10..) {
         let mut app = bed.app(&gateway).await;
         run_all(&mut app, &[READ_COMMITTED]).await;
@@ -74,7 +118,9 @@ async fn work_is_refused_for_as_long_as_the_lost_ticket_would_have_lasted() {
                     run_all(&mut successor, &[&job(&bed, token + 1), "rollback"]).await;
                     continue;
                 }
-                "stale" => &job(&bed, 1),
+                "invalid" => "set @fence_transaction_ticket = 'x'",
+                "other" => &bed.present(&[("other", 1)]),
+                "ddl" => "drop table if exists missing",
                 "valid" => &job(&bed, token),
                 "empty" => &bed.present(&[]),
                 "write" => WRITE,
@@ -90,7 +136,8 @@ async fn work_is_refused_for_as_long_as_the_lost_ticket_would_have_lasted() {
             if outcome.is_err() {
                 let (found, text) = refused(outcome);
                 assert!(
-                    found == state && text.ends_with(&format!("({state})")),
+                    found == state
+                        && (!state.starts_with("FN") || text.ends_with(&format!("({state})"))),
                     "{script}: {text}"
                 );
             }
@@ -98,6 +145,21 @@ async fn work_is_refused_for_as_long_as_the_lost_ticket_would_have_lasted() {
         expected += committed;
         assert_eq!(writes(&bed).await, expected, "{script}");
     }
+}
+
+#[tokio::test]
+async fn a_stale_ticket_closes_its_connection() {
+    let bed = MysqlBed::new().await;
+    let gateway = serve(&bed).await;
+    let other = bed.present(&[("other", 1)]);
+    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 9), "rollback"]).await;
+    let openings: [&[&str]; 4] = [&[], &[MANUAL], &["begin"], &["begin", &other, WRITE]];
+    for opening in openings {
+        let mut app = bed.app(&gateway).await;
+        run_all(&mut app, &[&[READ_COMMITTED], opening].concat()).await;
+        assert_stale(&mut app, &job(&bed, 1)).await;
+    }
+    assert_eq!(writes(&bed).await, 0);
 }
 
 #[tokio::test]

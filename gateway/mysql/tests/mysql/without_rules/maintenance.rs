@@ -50,7 +50,7 @@ async fn a_login_survives_a_rebuild_and_stays_fenced() {
     log_in(bed, gateway, "job", 6).await;
     assert!(run(&mut holder, "commit").await.is_err());
     assert_eq!(writes(bed).await, 4);
-    run_all(&mut late, &[&job(bed, HORIZON + 2)]).await;
+    run_all(&mut bed.app(gateway).await, &[&job(bed, HORIZON + 2)]).await;
 }
 
 #[tokio::test]

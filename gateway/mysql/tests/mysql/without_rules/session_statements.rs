@@ -86,7 +86,7 @@ async fn clearing_forms_resets_and_mere_mentions_pass_on_a_plain_connection() {
         "select 'set @fence_ticket = 1'",
     ];
     for sql in CLEARING_FORMS.into_iter().chain(mentions) {
-        run_all(&mut app, &[sql, "begin", WRITE, sql, "commit"]).await;
+        run_all(&mut app, &[sql, MANUAL, WRITE, sql, "commit"]).await;
         assert!(app.reset().await.unwrap());
     }
     app.ping().await.unwrap();

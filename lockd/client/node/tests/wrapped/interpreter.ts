@@ -113,6 +113,8 @@ export class PoolRun {
         const found = await library.query(on, `SELECT id FROM plain_items WHERE ${range}`);
         return this.#records.push(`${found.length}`);
       }
+      case 'ddl':
+        return await library.query(on, 'CREATE TABLE IF NOT EXISTS made (id int)');
       case 'tx':
       case 'abort':
         return await library.transaction(body).catch(unlessUndo);

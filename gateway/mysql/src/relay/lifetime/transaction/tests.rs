@@ -29,7 +29,7 @@ fn with_tickets(status: u16) -> Transaction {
 
 #[test]
 fn tickets_expire_with_the_last_step_only() {
-    let cases: [(u16, &[(&str, u16)]); 16] = [
+    let cases: [(u16, &[(&str, u16)]); 19] = [
         (
             IDLE,
             &[("set names utf8mb4", IDLE), ("delete from t", IDLE)],
@@ -52,11 +52,28 @@ fn tickets_expire_with_the_last_step_only() {
             ],
         ),
         (OPEN, &[(r"do '\', '; begin'", OPEN), ("commit", OPEN)]),
+        (IDLE, &[("truncate t", IDLE)]),
+        (
+            IDLE,
+            &[
+                ("begin", OPEN),
+                ("truncate t", IDLE),
+                ("delete from t", IDLE),
+                ("call commits()", IDLE),
+                ("commit", IDLE),
+            ],
+        ),
+        (
+            IDLE,
+            &[("begin", OPEN), ("truncate t", IDLE), ("begin", OPEN)],
+        ),
         (
             MANUAL_IDLE,
             &[
                 ("create /*!32302 temporary */ table t", MANUAL_IDLE),
                 ("drop table u", MANUAL_IDLE),
+                ("delete from t", MANUAL_OPEN),
+                ("rollback", MANUAL_IDLE),
             ],
         ),
         (

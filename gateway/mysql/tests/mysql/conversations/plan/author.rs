@@ -13,6 +13,7 @@ use crate::mysql::conversations::client::{Command, Sql};
 use crate::mysql::conversations::statements::{self, FALSE_ENDS, Statement, Syntax, plain, writes};
 
 const FULL_COMMIT: &str = "commit and no chain no release";
+const NULL_TICKETS: &str = "set @fence_ticket = null, @fence_transaction_ticket = null";
 
 /// Draws a conversation with a number of transactions from the given range.
 pub(in super::super) fn draw(seed: u64, stage: Stage<'_>, transactions: Range<usize>) -> Plan {
@@ -68,6 +69,10 @@ struct Transaction {
     first_write: usize,
     /// Whether `BEGIN` or a chain has opened the transaction.
     has_begun: bool,
+    /// Whether the client has sent `BEGIN` for this transaction.
+    is_explicit: bool,
+    /// Whether the server has committed implicitly, and the client has not ended the transaction.
+    outlasts_commit: bool,
     /// Whether the gateway cannot tell this transaction from its predecessor.
     is_indistinct: bool,
     tickets: BTreeSet<char>,
@@ -146,6 +151,7 @@ impl Author<'_> {
             if begins && self.dice.random_range(0..=presentations) == 0 {
                 self.say(self.begin());
                 (begins, self.transaction.has_begun) = (false, true);
+                self.transaction.is_explicit = true;
                 continue;
             }
             if self.is_in_transaction() && !begins && self.chance(0.1) {
@@ -220,7 +226,7 @@ impl Author<'_> {
                 3 | 4 if self.transaction.savepoint.is_some() => self.rollback_to_savepoint(),
                 3 | 4 => self.savepoint(),
                 5 | 6 if may_add => self.present_any(),
-                7 if may_add => {
+                7 if may_add && self.may_clear() => {
                     self.write();
                     self.present(&[]);
                 }
@@ -234,6 +240,7 @@ impl Author<'_> {
                 10 => self.run_any(statements::BEFORE_ANY_TABLE, Role::Work),
                 11 => self.run(statements::READ, Role::Work),
                 13 => self.say(CLEAR),
+                14 if self.may_clear() => self.say(NULL_TICKETS),
                 _ => self.run_any(statements::INSIDE, Role::Work),
             }
             let is_work = self.plan.steps.last().unwrap().role == Role::Work;
@@ -255,17 +262,23 @@ impl Author<'_> {
                 self.session.autocommits = true;
             }
             4..7 => {
+                self.transaction.outlasts_commit = true;
                 self.run_any(statements::IMPLICIT_COMMITS, Role::Work);
-                end.is_evident = self.session.autocommits;
+                self.commit_implicitly();
+                if self.chance(0.5) {
+                    self.write();
+                    if self.session.autocommits {
+                        self.commit_implicitly();
+                    }
+                }
+                self.run(plain(FULL_COMMIT), Role::Commit);
             }
             7 => {
+                self.transaction.outlasts_commit = true;
                 self.say("lock tables free read");
-                self.end(End {
-                    is_evident: false,
-                    ..end
-                });
+                self.commit_implicitly();
                 self.say("unlock tables");
-                end.is_evident = false;
+                self.run(plain(FULL_COMMIT), Role::Commit);
             }
             8 => {
                 self.push(Command::Reset, Role::Work);
@@ -286,8 +299,16 @@ impl Author<'_> {
             10 => {
                 let text = "insert into log_{n} values ({row}, {note}); \
                             commit and no chain no release";
+                // The note can hide the commit from the gateway, which then awaits another.
+                let has_begun = self.transaction.has_begun;
+                self.transaction.outlasts_commit = has_begun;
                 self.run(writes(1, text), Role::Commit);
-                end.is_evident = self.session.autocommits;
+                end.is_evident = false;
+                if has_begun {
+                    self.end(end);
+                    self.run(plain(FULL_COMMIT), Role::Commit);
+                    end = COMMITTED;
+                }
             }
             11 | 12 => {
                 end.chains = self.chance(0.3);
@@ -316,6 +337,23 @@ impl Author<'_> {
         if self.transaction.has_begun || !self.transaction.lingering.is_empty() {
             self.run(plain(FULL_COMMIT), Role::Commit);
             self.end(COMMITTED);
+        }
+    }
+
+    /// Records that the server has committed unasked. The tickets stay if the client awaits an end.
+    fn commit_implicitly(&mut self) {
+        let (is_explicit, tickets) = (
+            self.transaction.is_explicit,
+            self.transaction.tickets.clone(),
+        );
+        self.end(End {
+            is_evident: false,
+            ..COMMITTED
+        });
+        let transaction = &mut self.transaction;
+        (transaction.is_explicit, transaction.outlasts_commit) = (is_explicit, true);
+        if is_explicit || !self.session.autocommits {
+            transaction.tickets = tickets;
         }
     }
 
@@ -372,6 +410,11 @@ impl Author<'_> {
         steps.iter().any(|it| matches!(it.role, Role::Tickets(1..)))
             && !self.last_tickets.is_empty()
             && self.last_tickets.iter().all(|it| tickets.contains(it))
+    }
+
+    /// Whether the gateway accepts an empty or `NULL` ticket.
+    fn may_clear(&self) -> bool {
+        !self.transaction.has_begun || !self.transaction.tickets.is_empty()
     }
 
     /// Withdraws the transaction's tickets, which no work has used.
@@ -501,6 +544,7 @@ impl Author<'_> {
             fenced_by,
             rows: 0..0,
             has_named_gate: false,
+            outlasts_commit: self.transaction.outlasts_commit,
         });
     }
 

@@ -8,7 +8,7 @@ import re
 from contextlib import suppress
 
 from lockd._errors import Outcome
-from lockd._refusals import is_interruption, no_gateway
+from lockd._refusals import is_interruption, is_stale, no_gateway
 from lockd._tickets import Secret, presentable
 from lockd._wrapper.fence import Fence, cannot_fence
 from lockd._wrapper.statements import MYSQL, Kind, combined
@@ -26,6 +26,12 @@ _ORDINARY = re.compile(r"\s*(?:select|insert|update|delete)", re.IGNORECASE)
 class MysqlFence(Fence):
     # Whether the program has sent BEGIN. Not all drivers report an open transaction.
     _has_begun = False
+    # Whether tickets may have outlasted DDL. They are withdrawn only before the next call, because
+    # the program may not have read the DDL's result yet.
+    _has_leftover = False
+
+    def is_needed(self) -> bool:
+        return self._has_leftover or super().is_needed()
 
     def is_open(self) -> bool:
         is_alive = self.wire.status() is not Status.CLOSED
@@ -37,12 +43,19 @@ class MysqlFence(Fence):
             if kind in (Kind.COMMIT_AND_BEGIN, Kind.COMMIT, Kind.ROLLBACK, Kind.DDL):
                 self._has_begun = kind is Kind.COMMIT_AND_BEGIN
 
+    async def before(self, call: Call) -> None:
+        has_leftover, self._has_leftover = self._has_leftover, False
+        if has_leftover and call.kind not in (Kind.COMMIT, Kind.ROLLBACK):
+            await self._restore("")
+        await super().before(call)
+
     async def after(self, call: Call, error: BaseException | None) -> None:
         carried = self.carried
         is_unusual = call.kind in _MAY_COMMIT
         if is_unusual or (error is not None and self._has_begun):
             carried.record(Outcome.UNKNOWN)
         if call.kind is Kind.DDL and error is None and not call.is_short:
+            self._has_leftover = bool(presentable(carried.holds))
             await self._finish(Outcome.COMMITTED)
             return
         carried.is_in_doubt |= is_unusual or error is not None or self._has_begun
@@ -103,8 +116,11 @@ class MysqlFence(Fence):
             _require_gateway(await self.wire.execute(_presentation(tickets)))
             await self._verify("SELECT @fence_scope")
         except Exception as error:
-            # After a refusal, the gateway would refuse the connection's other work too.
-            if not is_interruption(error):
+            if is_stale(error):
+                # The gateway closes the connection, so a rollback would fail, and hide this error.
+                self.close()
+            elif not is_interruption(error):
+                # After a refusal, the gateway would refuse the connection's other work too.
                 await self._restore(presentable(self.carried.holds))
             raise
 

@@ -59,6 +59,10 @@ class FenceMixin(_Base):  # type: ignore[misc]
 
     def ensure_connection(self) -> None:
         _entry_points.mark_if_entry_thread()
+        fence = self._fence()
+        # A stale ticket has closed the connection, and the job needs one to record its failure.
+        if fence and fence.is_broken and fence.carried.has_met_loss and self.autocommit:
+            self.close()
         super().ensure_connection()
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:

@@ -170,6 +170,12 @@ class PoolContractTest {
           }
         }
         case "read" -> use(db -> records.add("" + select(db, 100).size()));
+        case "ddl" ->
+            use(db -> {
+              try (var statement = db.createStatement()) {
+                statement.execute("create table if not exists made (id int)");
+              }
+            });
         case "tx(", "abort(" -> runTransaction(kind.equals("tx("));
         case "keep(", "undo(" -> {
           Savepoint savepoint = transaction.setSavepoint();
