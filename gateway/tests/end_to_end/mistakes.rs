@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use gateway_fixtures::mysql::{is_mysql, require_mariadb};
 use gateway_fixtures::redis::{Client, command};
-use gateway_fixtures::{Connection, Database, Fixture, connect, start_gateway};
+use gateway_fixtures::{Connection, Database, Fixture, connect, refused, start_gateway};
 use gateway_mysql::check::check;
 use gateway_mysql::config::MysqlConfig;
 
@@ -80,9 +80,45 @@ async fn tickets_can_be_withdrawn_and_cleared_on_postgresql() {
     }
 }
 
-/// The manual recommends this check, because `set_config` returns a pass even without `BEGIN`.
 #[tokio::test]
-async fn the_scope_reveals_a_missing_begin_on_postgresql() {
+async fn the_statement_after_a_lone_ticket_is_refused_on_postgresql() {
+    let fixture = Fixture::new(Database::Postgres).await;
+    let gateway = fixture.gateway().await;
+    let ticket = fixture.tickets(&[("job", 5)]);
+    let (local, call) = (
+        fixture.present(&[("job", 5)]),
+        "select set_config('fence.ticket', $1, true)",
+    );
+    let app = connect(&fixture.url("app", gateway.address)).await;
+    let forms = [
+        local.clone(),
+        call.replace("$1", &format!("'{ticket}'")),
+        call.into(),
+    ];
+    let present = async |form: &str| match form == call {
+        true => app.execute(form, &[&ticket]).await.map(drop).unwrap(),
+        false => app.batch_execute(form).await.unwrap(),
+    };
+    let prepared = app.prepare(WRITE).await.unwrap();
+    for form in &forms {
+        present(form).await;
+        let (code, message) = refused(app.batch_execute(WRITE).await);
+        assert!(code == "FN005" && message.contains("BEGIN"), "{message}");
+        present(form).await;
+        assert_eq!(refused(app.execute(&prepared, &[]).await).0, "FN005");
+        assert_eq!(fixture.sql(WRITES).await, ["0"]);
+        // A ticket that shares its implicit transaction has fenced that, and nothing is owed.
+        let with_work = format!("{local}; select 1");
+        for next in ["begin; select 1; rollback", &with_work] {
+            present(form).await;
+            app.batch_execute(next).await.unwrap();
+            app.batch_execute("select 1").await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_scope_shows_whether_a_ticket_applies_on_postgresql() {
     let fixture = Fixture::new(Database::Postgres).await;
     let gateway = fixture.gateway().await;
     let ticket = fixture.tickets(&[("job", 5)]);
@@ -94,9 +130,9 @@ async fn the_scope_reveals_a_missing_begin_on_postgresql() {
         let scope = connection.try_run("show fence.scope").await;
         scope.is_ok_and(|it| it == ["transaction"])
     };
-    assert!(!is_fenced(&mut app, "select 1").await);
     assert!(is_fenced(&mut app, "begin").await);
-    assert!(!is_fenced(&mut app, "commit").await);
+    app.run("commit").await;
+    assert_ne!(app.run("show fence.scope").await, ["transaction"]);
     assert!(!is_fenced(&mut direct, "begin").await);
 }
 
@@ -109,9 +145,11 @@ async fn work_after_an_empty_first_ticket_is_refused_in_mysql() {
         ("set autocommit = 1", "' '"),
         ("set autocommit = 0", "' '"),
         ("begin", "' '"),
+        ("begin", "''"),
+        ("begin", "NULL"),
     ];
     if !is_mysql() {
-        cases.extend(["set autocommit = 1", "set autocommit = 0", "begin"].map(|it| (it, "NULL")));
+        cases.extend(["set autocommit = 1", "set autocommit = 0"].map(|it| (it, "NULL")));
     }
     for (opening, value) in cases {
         let mut app = fixture.app(gateway.address).await;
@@ -127,6 +165,26 @@ async fn work_after_an_empty_first_ticket_is_refused_in_mysql() {
 }
 
 #[tokio::test]
+async fn earlier_tickets_excuse_no_empty_one_after_begin_in_mysql() {
+    let fixture = Fixture::new(Database::Mysql).await;
+    let gateway = fixture.gateway().await;
+    let mut app = fixture.app(gateway.address).await;
+    let tickets = fixture.tickets(&[("job", 5)]);
+    for value in ["''", "NULL", "NULL, @a = 1"] {
+        app.transact(&tickets, &[]).await.unwrap();
+        app.run("begin").await;
+        assert_empty_ticket(
+            &mut app,
+            &format!("set @fence_transaction_ticket = {value}"),
+        )
+        .await;
+        assert_eq!(app.refusal(WRITE).await.code, "FN002", "{value}");
+        app.run("rollback").await;
+    }
+    assert_eq!(fixture.sql(WRITES).await, ["0"]);
+}
+
+#[tokio::test]
 async fn wrapped_pools_and_flyway_can_clear_tickets_in_mysql() {
     const NULL: &str = "SET @fence_transaction_ticket=NULL";
     let fixture = Fixture::new(Database::Mysql).await;
@@ -134,10 +192,10 @@ async fn wrapped_pools_and_flyway_can_clear_tickets_in_mysql() {
     let (present, withdraw) = (fixture.present(&[("job", 5)]), fixture.present(&[]));
     let scripts: [&[&str]; 6] = [
         &[&present, "select 1", &withdraw],
-        &[&present, "select 1", "begin", NULL],
+        &[&present, "select 1", "set autocommit = 0", NULL],
         &["SET @a=NULL,@fence_transaction_ticket=NULL"],
         &["set @fence_ticket = ''", "set @fence_ticket = null"],
-        &["begin", &withdraw],
+        &["begin", &present, &withdraw],
         &["set autocommit = 0", &withdraw],
     ];
     for script in scripts {
@@ -145,6 +203,10 @@ async fn wrapped_pools_and_flyway_can_clear_tickets_in_mysql() {
         app.run_all(script).await;
         app.run_all(&["delete from free", "rollback"]).await;
     }
+    let of_order = fixture.present(&[("orders/1", 5)]);
+    let still_fenced = ["begin", &of_order, NULL, "delete from orders", "rollback"];
+    let mut app = fixture.app(gateway.address).await;
+    app.run_all(&still_fenced).await;
     // After an interruption, Python's pool ignores the answer to its withdrawal, and sends a probe.
     let mut app = fixture.app(gateway.address).await;
     assert_empty_ticket(&mut app, &withdraw).await;

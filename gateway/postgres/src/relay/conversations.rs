@@ -313,6 +313,8 @@ fn refusals_and_cancels_let_no_write_run_without_its_pin() {
             }
             world.exchange(b"", usize::MAX);
             world.is_disturbed = false;
+            // The conversation may have ended with a lone ticket.
+            world.exchange(&model::message(b'Q', b"begin\0"), usize::MAX);
             let work = format!("rollback; set local fence.ticket = 'a'; {WRITE}\0");
             let answers = world.exchange(&model::message(b'Q', work.as_bytes()), usize::MAX);
             // A session ends if the server fails a statement for which the client does not wait.

@@ -305,6 +305,7 @@ impl Expected {
         let Some(failed) = self.entries.front() else {
             return first..first;
         };
+        self.confirmed.transaction.fail();
         let resumes_at = match failed.sent {
             Sent::Statement | Sent::Query => Sent::Query,
             _ => Sent::Sync,

@@ -243,11 +243,12 @@ impl Relay {
     }
 
     /// Whether the relay treats a request differently in a transaction with tickets, even if their
-    /// pin is taken. An error in an earlier unit may have skipped a `BEGIN` or a `COMMIT`, so the
-    /// forecast cannot tell whether the request runs in such a transaction.
+    /// pin is taken, or behind a lone ticket. An error in an earlier unit may have skipped a
+    /// `BEGIN`, a ticket or a `COMMIT`, so the forecast cannot tell whether that applies.
     fn depends_on_tickets(&self, message: &Message) -> bool {
         let state = self.expected.forecast();
         !message.tickets().is_empty()
+            || state.follows_lone_ticket && message.starts_unfenced()
             || message.runs(|kind| match kind {
                 // A pin follows these, and would take the snapshot of an unrelated transaction.
                 Kind::Unset | Kind::ResetAll => state.has_tickets,
@@ -280,6 +281,9 @@ impl Relay {
             && !self.statements.has_room_for_tickets(name)
         {
             return Some(Denial::TOO_MANY_STATEMENTS);
+        }
+        if self.expected.forecast().follows_lone_ticket && message.starts_unfenced() {
+            return Some(Denial::AFTER_LONE_TICKET);
         }
         // A prepared transaction outlives its session, so no successor could end it.
         if message.runs(|kind| kind == Kind::TwoPhase) {

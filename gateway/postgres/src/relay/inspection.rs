@@ -90,6 +90,22 @@ impl Message {
         }
     }
 
+    /// Whether the first statement that the message binds or runs is neither `BEGIN` nor a
+    /// presentation. Returns `false` if there is no such statement.
+    pub(super) fn starts_unfenced(&self) -> bool {
+        match self {
+            Message::Query(query) => match query.statements.first() {
+                Some(first) => first.kind != Kind::Begin && query.tickets_of(first).is_empty(),
+                None => query.has_unread_rest,
+            },
+            Message::FunctionCall => true,
+            Message::Bind(bind) => {
+                bind.tickets.is_empty() && bind.meaning.step() != Step::Run(Kind::Begin)
+            }
+            _ => false,
+        }
+    }
+
     /// Whether any statement that the message binds or runs passes a test.
     pub(super) fn runs(&self, test: impl Fn(Kind) -> bool) -> bool {
         match self {

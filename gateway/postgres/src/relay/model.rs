@@ -17,7 +17,8 @@
 //! 7. a ticket for the session closes the connection, and no write behind it runs;
 //! 8. a `BEGIN` and a ticket that the relay has answered itself reach the server before any write,
 //!    and nothing commits if one of them fails there;
-//! 9. all of this also holds behind a proxy or pooler that lets a Query overtake other messages.
+//! 9. all of this also holds behind a proxy or pooler that lets a Query overtake other messages;
+//! 10. behind a ticket that was alone in its implicit transaction, only `BEGIN` or a ticket runs.
 //!
 //! Split messages, named statements, `COPY` and SQL dialects are left to the random conversations.
 

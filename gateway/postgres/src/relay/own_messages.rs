@@ -39,6 +39,11 @@ impl Denial {
          set_config('fence.ticket', $1, true)",
     );
 
+    pub(super) const AFTER_LONE_TICKET: Denial = Denial::misplaced(
+        "the last statement presented a ticket without BEGIN, so that ticket has ended, and this \
+         statement would not be fenced; send BEGIN before the ticket",
+    );
+
     pub(super) const TOO_MANY_STATEMENTS: Denial = Denial::misplaced(
         "too many prepared statements of this session hold tickets; close some, or pass the ticket \
          as a parameter",

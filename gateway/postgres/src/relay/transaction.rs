@@ -17,6 +17,11 @@ pub(super) struct Transaction {
     pub(super) has_read_only_savepoint: bool,
     /// Whether the snapshot was taken by a ticket or its pin, and the client has not used it yet.
     pub(super) has_early_snapshot: bool,
+    /// Whether a statement has done work or has failed outside a transaction block.
+    has_implicit_work: bool,
+    /// Whether the client's last transaction was an implicit one with a ticket and no work. That
+    /// ticket has fenced nothing, and the client may believe that it fences the next statement.
+    pub(super) follows_lone_ticket: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -112,6 +117,8 @@ impl Transaction {
             Step::PinnedTicket | Step::PinnedTicketBeforePin | Step::Pin
         );
         self.has_early_snapshot |= pins && self.progress < Progress::Snapshot;
+        self.has_implicit_work |= step.is_work() && self.status == Status::Outside;
+        self.follows_lone_ticket &= step == Step::Nothing;
         match step {
             Step::Nothing => {}
             Step::Run(kind) | Step::Withdrawal(kind) | Step::UnboundTicket(kind) => self.run(kind),
@@ -140,9 +147,19 @@ impl Transaction {
     /// Ends a unit, after which the server has this status.
     pub(super) fn end_unit(&mut self, status: Status) {
         if status == Status::Outside {
-            *self = Transaction::default();
+            let is_lone = self.status == status && self.has_tickets && !self.has_implicit_work;
+            *self = Transaction {
+                follows_lone_ticket: self.follows_lone_ticket || is_lone,
+                ..Transaction::default()
+            };
         }
         self.status = status;
+    }
+
+    /// Records an error. The client then no longer believes that a lone ticket fences its work.
+    pub(super) fn fail(&mut self) {
+        self.has_implicit_work |= self.status == Status::Outside;
+        self.follows_lone_ticket = false;
     }
 
     fn run(&mut self, kind: Kind) {

@@ -117,7 +117,7 @@ async fn stale_ticket_in_a_batch_is_refused_alone() {
     let gate = Gate::before(&bed, "admit_many", START, 10).await;
     let gateway = bed.gateway().await;
     let idle = bed.app(&gateway).await;
-    run(&idle, &local("orders/4", 9)).await;
+    run(&idle, &format!("{}; select 1", local("orders/4", 9))).await;
     let mut clients = Vec::new();
     for (id, token) in [(1, 10), (2, 11), (3, 12), (4, 8), (2, 13)] {
         let mut raw = bed.raw(gateway.address).await;

@@ -297,13 +297,14 @@ async fn deallocated_statements_free_their_room() {
             false => &name,
         };
         let sent = [
+            query("begin"),
             parse(&name, PRESENT),
             bind_values(&name, &[&ticket]),
             execute(),
             sync(),
-            query(&format!("deallocate {dropped}")),
+            query(&format!("commit; deallocate {dropped}")),
         ];
-        let said = raw.outcome(&sent.concat(), 2).await;
+        let said = raw.outcome(&sent.concat(), 3).await;
         assert!(said.iter().all(|word| word.starts_with("done")), "{said:?}");
     }
 }

@@ -30,6 +30,8 @@ pub(crate) struct Model {
     pub(crate) stale: Option<String>,
     /// A ticket that the relay has accepted for a transaction which has not reached the server.
     pub(crate) announced: Option<String>,
+    /// Whether the last transaction was an implicit one with a ticket and no work.
+    pub(crate) follows_lone_ticket: bool,
     /// The errors that a gateway has added to a conversation which is being replayed.
     pub(crate) refusals: Vec<Refusal>,
     /// The committed rows, in the order of their commits.
@@ -86,6 +88,7 @@ pub(crate) struct Transaction {
     pub(crate) has_snapshot: bool,
     pub(crate) has_executed: bool,
     has_presented: bool,
+    has_implicit_work: bool,
     /// Whether a ticket that is not empty was presented, even if it has ended since.
     had_ticket: bool,
     /// Whether a ticket was presented inside a savepoint, on a direct connection. A gateway would
@@ -115,6 +118,13 @@ pub(crate) struct Level {
 /// Whether a statement presents an empty ticket.
 fn presents_nothing(sql: &str) -> bool {
     sql.contains("'fence.ticket', ''") || sql.contains("local fence.ticket = ''")
+}
+
+/// Whether a gateway lets a statement follow a ticket that was alone in its transaction.
+fn may_follow_lone_ticket(sql: &str) -> bool {
+    sql == "begin"
+        || sql.contains("set_config('fence.ticket'")
+        || sql.contains("local fence.ticket = '")
 }
 
 pub(crate) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
@@ -229,6 +239,10 @@ impl Model {
     }
 
     fn bind(&mut self, portal: &str, name: &str, values: &[u8]) -> Outcome {
+        let may_follow = self
+            .statement(name)
+            .is_ok_and(|it| may_follow_lone_ticket(&it));
+        self.gateway_differs |= self.follows_lone_ticket && !may_follow;
         let mut sql = self.statement(name)?;
         let fits = (values[3] > 0) == sql.contains("$1");
         // In a failed transaction, the server reports a wrong number of parameters (08P01). The
@@ -297,6 +311,13 @@ impl Model {
     }
 
     fn execute(&mut self, sql: &str) -> Outcome {
+        if std::mem::take(&mut self.follows_lone_ticket) && !may_follow_lone_ticket(sql) {
+            self.gateway_differs = true;
+            assert!(
+                !self.is_relayed || sql.contains("RAISE"),
+                "{sql:?} runs unfenced behind a lone ticket"
+            );
+        }
         self.replay_refusal()?;
         self.start(sql)?;
         if self.query.is_some() && has_rows(sql) {
@@ -375,7 +396,7 @@ impl Model {
             }
             false => self.transaction = Transaction::default(),
         }
-        (self.copied, self.is_skipping) = (None, true);
+        (self.copied, self.is_skipping, self.follows_lone_ticket) = (None, true, false);
         if self.query.is_some() {
             self.ready();
         }
@@ -384,6 +405,8 @@ impl Model {
     fn ready(&mut self) {
         (self.query, self.is_skipping, self.is_wrapped) = (None, false, false);
         if !self.transaction.is_block {
+            let transaction = &self.transaction;
+            self.follows_lone_ticket |= transaction.had_ticket && !transaction.has_implicit_work;
             self.commit();
         }
         let status = usize::from(self.transaction.is_block) + usize::from(self.has_failed());

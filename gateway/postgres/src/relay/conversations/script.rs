@@ -92,6 +92,9 @@ pub(crate) fn generate(seed: u64, model: Model, terms: Terms<'_>) -> Vec<Flight>
         }
     }
     script.send(b'S', "");
+    if script.model.follows_lone_ticket {
+        script.query("begin");
+    }
     script.query(&format!("commit; {COUNT}"));
     script.wait();
     script.flights

@@ -108,7 +108,7 @@ impl<'a> World<'a> {
         )
             .hash(&mut hasher);
         (&server.transaction, &server.stale, server.is_skipping()).hash(&mut hasher);
-        server.announced.hash(&mut hasher);
+        (&server.announced, server.follows_lone_ticket).hash(&mut hasher);
         hasher.finish()
     }
 

@@ -157,7 +157,7 @@ async fn a_read_only_savepoint_hides_no_stale_ticket_behind_a_further_one() {
         }
         old.outcome(&[parse("", "select 1"), sync()].concat(), 1)
             .await;
-        run(&new, &admission(round)).await;
+        run(&new, &format!("{}; select 1", admission(round))).await;
         for steps in [
             "savepoint s; set transaction read only",
             "(a)",

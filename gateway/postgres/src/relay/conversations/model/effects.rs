@@ -13,6 +13,8 @@ impl Model {
             self.present(&value);
             self.pin(&quoted_after(sql, "fence_api.pin(").unwrap_or_default())?;
             return Ok(value);
+        } else {
+            self.transaction.has_implicit_work |= !self.transaction.is_block;
         }
         Ok((self.rows.len() + self.transaction.level.rows).to_string())
     }
@@ -191,6 +193,7 @@ impl Model {
             "a guard rule would not find the login's passes"
         );
         self.written += rows;
+        self.transaction.has_implicit_work |= !self.transaction.is_block;
         self.transaction.has_snapshot = true;
         let level = &mut self.transaction.level;
         (level.rows, level.used) = (level.rows + rows, level.tickets.len());
