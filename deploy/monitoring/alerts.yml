@@ -380,7 +380,7 @@ groups:
           summary: >-
             The gateway at {{ $labels.instance }} fenced out a stale holder
             {{ with $labels.lock }}of {{ . }}{{ else }}(locks {{ $labels.locks }}){{ end }}
-          description: The data is safe. `gateway refusals` names the lock, both tokens and the client.
+          description: The data is safe. `gateway refusals` names the lock, its token and the holder.
   - name: lockd-agent
     rules:
       - alert: LockdAgentNotReady

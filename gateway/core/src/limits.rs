@@ -258,6 +258,31 @@ pub const SWEEP_PAGE_MARKS: usize = 1000;
 /// The maximum number of queries that the cleanup of old marks has in flight to the lock service.
 pub const SWEEP_QUERIES_MAX: usize = 8;
 
+/// How long a fenced transaction or statement must have been open, and its grant over, before a
+/// gateway ends it.
+pub const LOST_WORK_TIME: Duration = Duration::from_secs(15);
+
+/// The age from which a gateway asks the lock service about a transaction's grant.
+pub const LASTING_WORK_TIME: Duration = Duration::from_secs(1);
+
+/// Pause between two looks at the holders in the fence.
+pub const HOLDERS_PAUSE: Duration = Duration::from_secs(2);
+
+/// Longest pause after a look at the holders has failed, as each does in the fence of 0.11.0.
+pub(crate) const HOLDERS_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The most grants that one look at the holders lists.
+pub const HOLDERS_LISTED_MAX: usize = 10_000;
+
+/// The most queries about holders that are in flight to the lock service.
+pub(crate) const HOLDERS_QUERIES_MAX: usize = 8;
+
+/// How long one look at the holders waits for the lock service.
+pub(crate) const HOLDERS_QUERY_TIME: Duration = Duration::from_secs(3);
+
+/// How long a gateway remembers a grant that no connection uses.
+pub(crate) const HOLDERS_MEMORY_TIME: Duration = Duration::from_secs(3600);
+
 /// The maximum number of concurrent calls that shut out older tokens because their lock was granted
 /// again (eager fencing).
 pub const EAGER_CLOSES_MAX: usize = 8;

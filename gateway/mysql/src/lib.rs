@@ -173,7 +173,8 @@ impl Backend for Mysql {
     }
 
     async fn maintain(gateway: &Gateway) {
-        gateway.sweep(&gateway.admin).await;
+        let admin = &gateway.admin;
+        tokio::join!(gateway.sweep(admin), gateway.end_lost_holders(admin));
     }
 
     async fn serve_client(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {

@@ -212,6 +212,7 @@ impl Backend for Postgres {
     async fn maintain(gateway: &Gateway) {
         tokio::join!(
             gateway.sweep(&gateway.admin),
+            gateway.end_lost_holders(&gateway.admin),
             fold_observed(gateway),
             replacement::watch_for_replacement(gateway)
         );

@@ -157,6 +157,9 @@ fn print_fenced_out(out: &mut impl Write, holders: &[FencedOut]) -> std::io::Res
         writeln!(out, "{time}  lock {lock}, token {token}, {newer}")?;
         let place = match (&holder.client, holder.connection) {
             (Some(client), _) => format!(" at {client}"),
+            (None, Some(id)) if holder.newer_token.is_none() => {
+                format!(" in database session {id}")
+            }
             (None, Some(id)) => format!(" in database session {id} (its gateway has the address)"),
             (None, None) => String::new(),
         };

@@ -19,6 +19,7 @@ mod interleavings;
 mod life_cycle;
 mod lock_service;
 mod long_rollbacks;
+mod lost_holders;
 mod mistakes;
 mod monitoring;
 mod passwords;

@@ -16,13 +16,16 @@ use tokio_rustls::TlsAcceptor;
 use crate::admission::eager::EagerFence;
 use crate::admission::failback::Failback;
 use crate::admission::lingering::{self, Attended, Bounds, ServerTurn, Waiting};
+use crate::admission::lost_holders::{Holders, LostHolders};
 use crate::admission::patience::Patience;
 use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::admission::unconfirmed::Unconfirmed;
 use crate::admission::{accept, stalled_ticket};
 use crate::config::{Config, Policy};
-use crate::limits::{IDLE_SEARCH_PAUSE, PRIMARY_WAIT, SERVER_CONNECTIONS_ASSUMED};
+use crate::limits::{
+    HOLDERS_PAUSE, HOLDERS_PAUSE_MAX, IDLE_SEARCH_PAUSE, PRIMARY_WAIT, SERVER_CONNECTIONS_ASSUMED,
+};
 use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
 use crate::net::buffer::budget::Share;
@@ -143,6 +146,7 @@ pub struct Gateway<S: Backend> {
     stall_timeout: Duration,
     sweep_interval: Option<Duration>,
     waiting: Waiting,
+    lost_holders: LostHolders,
     pub telemetry: Arc<Telemetry>,
     pub health: Arc<FenceHealth>,
     pub primary: Arc<Primary>,
@@ -193,6 +197,7 @@ impl<S: Backend> Gateway<S> {
         let mut next = Gateway {
             primary: Arc::clone(&self.primary),
             waiting: self.waiting.clone(),
+            lost_holders: self.lost_holders.clone(),
             newest: Arc::clone(&self.newest),
             ..Gateway::with(config, section, tickets, cell, seen)?
         };
@@ -231,6 +236,7 @@ impl<S: Backend> Gateway<S> {
             primary: Arc::default(),
             failback: Mutex::default(),
             waiting: Waiting::default(),
+            lost_holders: LostHolders::default(),
             newest: Arc::default(),
         })
     }
@@ -291,12 +297,14 @@ impl<S: Backend> Gateway<S> {
     async fn keep_closing_idle(&self) {
         loop {
             tokio::time::sleep(IDLE_SEARCH_PAUSE).await;
-            let newest = {
-                let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-                newest.as_ref().and_then(|it| it.gateway.upgrade())
-            };
+            let newest = self.newest_instance();
             S::close_idle(&self.admin, &newest.as_deref().unwrap_or(self).admin).await;
         }
+    }
+
+    fn newest_instance(&self) -> Option<Arc<Gateway<S>>> {
+        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        newest.as_ref().and_then(|it| it.gateway.upgrade())
     }
 
     /// Holds a new client until there is a primary server, and returns the gateway instance for
@@ -507,6 +515,27 @@ impl<S: Backend> Gateway<S> {
     /// Removes old marks periodically, until the future is dropped.
     pub async fn sweep(&self, marks: &impl Marks) {
         sweep::run(marks, &self.cell, &self.telemetry, self.sweep_interval).await;
+    }
+
+    /// Ends the long transactions of lost holders, until the future is dropped.
+    pub async fn end_lost_holders(&self, fence: &impl Holders) {
+        let mut pause = HOLDERS_PAUSE;
+        loop {
+            tokio::time::sleep(pause).await;
+            let newest = self.newest_instance();
+            let is_replaced = newest.is_some_and(|it| !std::ptr::eq(&raw const *it, self));
+            if is_replaced || self.require_fence().is_err() {
+                continue;
+            }
+            let looking = self.lost_holders.look(fence, &self.cell, &self.telemetry);
+            pause = match Box::pin(looking).await {
+                Ok(()) => HOLDERS_PAUSE,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot look for the transactions of lost holders");
+                    HOLDERS_PAUSE_MAX.min(2 * pause)
+                }
+            };
+        }
     }
 }
 

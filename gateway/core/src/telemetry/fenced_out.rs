@@ -17,7 +17,7 @@ pub struct FencedOut {
     pub lock: String,
     /// The holder's token, unless the database could not tell it.
     pub token: Option<String>,
-    /// The lock's mark, unless the ticket was refused because the lock service had ended its grant.
+    /// The lock's mark, unless the cause was only that the lock service had ended the grant.
     pub newer_token: Option<String>,
     /// The most serious consequence for the holder.
     pub outcome: Consequence,
@@ -47,6 +47,8 @@ pub enum Consequence {
 #[serde(rename_all = "snake_case")]
 pub enum Side {
     Holder,
+    /// The gateway has ended the session in the database: for a successor, or because the holder
+    /// had lost its lock.
     Successor,
 }
 

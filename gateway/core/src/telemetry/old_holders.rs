@@ -107,9 +107,9 @@ impl Telemetry {
         self.history().take_for_log(&record, self.begun.elapsed())
     }
 
-    /// Records the sessions that the fence has ended for a client of this gateway. The report has
-    /// one JSON object in each line.
-    pub fn ended_for_successor(self: &Arc<Telemetry>, report: &str) {
+    /// Records the sessions that the fence has ended for this gateway. The report has one JSON
+    /// object in each line.
+    pub fn ended_by_fence(self: &Arc<Telemetry>, report: &str) {
         let sessions = report.lines().map(serde_json::from_str::<EndedSession>);
         let records: Vec<_> = sessions.flatten().map(FencedOut::from).collect();
         if records.is_empty() {
@@ -171,6 +171,7 @@ impl From<EndedSession> for FencedOut {
 pub(super) fn log(record: &FencedOut) {
     let elsewhere = match record.side {
         Side::Holder => "",
+        Side::Successor if record.newer_token.is_none() => ", because its lock was lost",
         Side::Successor => "; the holder's own gateway logs the same token with its address",
     };
     tracing::warn!(

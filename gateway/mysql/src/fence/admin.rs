@@ -13,6 +13,7 @@ mod blocked;
 mod links;
 mod listing;
 mod lookups;
+mod lost_holders;
 mod releases;
 mod sweeping;
 mod watches;

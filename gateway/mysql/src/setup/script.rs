@@ -51,7 +51,7 @@ pub(crate) const LEAVE_MEMORY: &str = include_str!("../sql/leave_memory.sql");
 /// yet.
 pub(crate) const SEE_ALL_TABLES: &str = "grant references on *.* to fence_owner@localhost";
 
-const FENCE: [&str; 16] = [
+const FENCE: [&str; 17] = [
     include_str!("../sql/schema.sql"),
     include_str!("../sql/rebuilds.sql"),
     include_str!("../sql/identity.sql"),
@@ -64,6 +64,7 @@ const FENCE: [&str; 16] = [
     include_str!("../sql/batch.sql"),
     include_str!("../sql/poll.sql"),
     include_str!("../sql/sweep.sql"),
+    include_str!("../sql/lost_holders.sql"),
     include_str!("../sql/inspection.sql"),
     include_str!("../sql/cells.sql"),
     include_str!("../sql/replicas.sql"),

@@ -92,6 +92,10 @@ grant execute on procedure fence.record_replica to {user}@'%'
 //
 grant execute on procedure fence.look_at_replicas to {user}@'%'
 //
+grant execute on procedure fence.list_holders to {user}@'%'
+//
+grant execute on procedure fence.end_lost to {user}@'%'
+//
 -- The accounts of other gateways need these procedures too, and in MySQL have lost their grants if
 -- the upgrade has replaced one. Without the right to list those accounts, each of the gateways
 -- needs its own `install`. The accounts of `gateway setup` are found even without any grant.

@@ -13,6 +13,7 @@
 pub(crate) mod batches;
 mod calls;
 mod links;
+mod lost_holders;
 mod sweeping;
 mod values;
 
@@ -231,8 +232,7 @@ impl Admin {
         let ended = get::<Option<&str>>(evicted, 1)?.and_then(|it| it.parse().ok());
         let holders = get::<Option<&str>>(evicted, 2)?;
         self.telemetry.count_ended_connections(ended.unwrap_or(0));
-        self.telemetry
-            .ended_for_successor(holders.unwrap_or_default());
+        self.telemetry.ended_by_fence(holders.unwrap_or_default());
         Ok(())
     }
 

@@ -19,6 +19,7 @@ const GATEWAY_ROLE: &str = include_str!("../sql/gateway_role.sql");
 const GUARDS: &str = include_str!("../sql/guards.sql");
 pub(crate) const JOIN_OWNER: &str = include_str!("../sql/join_owner.sql");
 const LEAVE_OWNER: &str = include_str!("../sql/leave_owner.sql");
+const LOST_HOLDERS: &str = include_str!("../sql/lost_holders.sql");
 const MACHINE_ROLES: &str = include_str!("../sql/machine_roles.sql");
 const NEW_TABLES: &str = include_str!("../sql/new_tables.sql");
 const PIN: &str = include_str!("../sql/pin.sql");
@@ -124,6 +125,7 @@ pub(crate) fn body(config: &PostgresConfig, options: Options) -> String {
         &REPLICAS.replace("{has_replica}", HAS_REPLICA),
         &GUARDS.replace("{observes}", &observes.to_string()),
         PIN,
+        LOST_HOLDERS,
         ROWS,
         &TRIGGERS.replace("{revision}", &format!("{REVISION}{trial}")),
         RESTORES,

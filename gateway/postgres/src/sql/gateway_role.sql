@@ -167,7 +167,8 @@ begin
       fence.marks, fence.highest, fence.is_behind, fence.is_current,
       fence.is_guarded, fence.refusals, fence.guard_new_tables, fence.access_lines,
       fence.admit_many, fence.marks_after, fence.raise_horizon, fence.remove_marks, fence.compact,
-      fence.marks_of, fence.rows_list_cell, fence.rows_record_replica to %I', login);
+      fence.marks_of, fence.rows_list_cell, fence.rows_record_replica, fence.rows_holders,
+      fence.rows_end_lost to %I', login);
     -- Also grant the functions that run with the caller's rights, because an earlier gateway does
     -- not start unless it may call all functions that it does not know.
     execute format('grant execute on function %s to %I', (

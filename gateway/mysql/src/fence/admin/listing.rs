@@ -55,7 +55,7 @@ pub(super) fn report_ended(telemetry: &Arc<Telemetry>, rows: &[Row], column: usi
         .first()
         .map(|row| field::<Option<Vec<u8>>>(row, column));
     if let Some(Ok(Some(report))) = report {
-        telemetry.ended_for_successor(&String::from_utf8_lossy(&report));
+        telemetry.ended_by_fence(&String::from_utf8_lossy(&report));
     }
 }
 

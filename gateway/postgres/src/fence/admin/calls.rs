@@ -30,10 +30,12 @@ pub(crate) enum Call {
     NewestMarks,
     Backends,
     AreCurrent,
+    Holders,
+    EndLost,
 }
 
 /// The SQL of each [`Call`], in the order of the variants.
-const CALLS: [&str; 24] = [
+const CALLS: [&str; 26] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told, {stamp}
        from fence.admit($1, $2, $3, $4, $5, $6, $7)",
@@ -69,6 +71,8 @@ const CALLS: [&str; 24] = [
     "with asked (answers) as materialized (select array(select fence.is_current(pid, started)
        from unnest($1::int[], $2::timestamptz[]) with ordinality b (pid, started, n) order by n))
      select answers, {stamp} from asked",
+    "select lock, token, open_ms from fence.rows_holders($1, $2)",
+    "select holder, pg_terminate_backend(for_caller) from fence.rows_end_lost($1, $2, $3)",
 ];
 
 impl Call {
