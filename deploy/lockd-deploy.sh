@@ -19,6 +19,7 @@ ADDRESS is the name or IP address at which the other nodes reach HOST; HOST by d
   --fenced-user USER   the database user of the jobs, which then cannot log in without a lock
   --ca FILE            the authority that has signed the certificate of the database
   --backups-prepared   confirm that every pg_dump excludes the schemas fence and fence_api
+  --replicas-prepared  confirm that the replicas of a MariaDB or MySQL server can take the fence
 
 With --admin, it reads two lines: the password of the administrator, and that of --fenced-user.'
 
@@ -30,7 +31,7 @@ on() {
     local index=$1 step=$2 host=${hosts[$1]}
     {
         declare -p index host addresses states cell data version job_user admin fenced_user \
-            backups admin_password job_password
+            backups replicas admin_password job_password
         printf 'ca=%q\n' "$ca"
         declare -f die enter init_cell set_up_gateway "$step"
         echo "{ enter; $step; exit; }"
@@ -121,7 +122,8 @@ init_cell() {
 set_up_gateway() {
     printf '%s\n' "$ca" >"$memory/ca.pem"
     PGPASSWORD=$admin_password MYSQL_PWD=$admin_password gateway setup --admin="$admin" \
-        --fenced-user="$fenced_user" ${ca:+"--ca=$memory/ca.pem"} ${backups:+"$backups"} "$@"
+        --fenced-user="$fenced_user" ${ca:+"--ca=$memory/ca.pem"} ${backups:+"$backups"} \
+        ${replicas:+"$replicas"} "$@"
 }
 
 install_packages() {
@@ -181,11 +183,13 @@ pack() { COPYFILE_DISABLE=1 tar --format ustar -cf - -C "$@"; }
 missing_packages() { [[ ${states[index]} == *2 ]] || pack "$packages" "${files[@]##*/}"; }
 
 hosts=() addresses=() states=() packages=$(dirname "$0") job_user='' admin='' fenced_user='' ca=''
-backups='' admin_password='' job_password='' cell='' host='' outcome='Nothing was changed.'
+backups='' replicas='' admin_password='' job_password='' cell='' host=''
+outcome='Nothing was changed.'
 while (($#)); do
     case $1 in
         -h | --help) echo "$usage"; exit ;;
         --backups-prepared) backups=$1 ;;
+        --replicas-prepared) replicas=$1 ;;
         --job-user | --packages | --admin | --fenced-user | --ca)
             [[ ${2:-} && $2 != --* ]] || die "$1 needs a value"
             name=${1#--}; printf -v "${name/-/_}" %s "$2"; shift ;;
@@ -195,7 +199,7 @@ while (($#)); do
     shift
 done
 [[ ${hosts[*]:-} && $job_user ]] || die "give --job-user and the hosts"$'\n'"$usage"
-[[ $admin && $fenced_user || ! $admin$fenced_user$ca$backups ]] ||
+[[ $admin && $fenced_user || ! $admin$fenced_user$ca$backups$replicas ]] ||
     die "a database needs both --admin and --fenced-user"
 [[ $admin != *://*:*@* && $admin != *password=* ]] || die "take the password out of --admin"
 [[ ! $ca || -s $ca ]] || die "--ca: $ca is missing or empty"

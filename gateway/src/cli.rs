@@ -36,7 +36,6 @@ use gateway_core::net::tasks::Runtime;
 use gateway_core::net::upstream::{CallError, InstallError};
 use gateway_core::process::{self, ServeError};
 use gateway_postgres::config::Parameters;
-use gateway_postgres::sql::Options;
 use lockd_client::Cells;
 use lockd_runtime::logging::{self, LogFormat, Traced};
 use lockd_runtime::manual::grouped;
@@ -121,14 +120,12 @@ enum Command {
         /// PGPASSWORD, PGPASSFILE, ~/.pgpass, ~/.my.cnf, MYSQL_PWD or REDISCLI_AUTH.
         #[arg(long, value_name = "URL", conflicts_with = "print")]
         admin: Option<String>,
-        /// Install in PostgreSQL despite a publication FOR ALL TABLES. Its subscriptions stop until
-        /// their databases have the fence's tables.
+        #[command(flatten)]
+        prepared: install::Prepared,
+        /// Install in Redis although the server cannot save its users. Save them yourself
+        /// afterwards, or a restart of the server undoes the fence.
         #[arg(long)]
-        ignore_publications: bool,
-        /// Confirm that every `pg_dump` of the database excludes the schemas `fence` and
-        /// `fence_api`. Otherwise a first installation stops if it would break such a dump.
-        #[arg(long)]
-        backups_prepared: bool,
+        users_unsaved: bool,
     },
     /// Removes everything that `install` has put into the server.
     ///
@@ -281,16 +278,9 @@ impl Command {
                 config,
                 print,
                 admin,
-                ignore_publications,
-                backups_prepared,
-            } => {
-                let options = Options {
-                    ignores_publications: ignore_publications,
-                    ignores_backups: backups_prepared,
-                    is_trial: false,
-                };
-                install::run(&config, print, admin.as_deref(), options)
-            }
+                prepared,
+                users_unsaved,
+            } => install::run(&config, print, admin.as_deref(), prepared, users_unsaved),
             Command::Uninstall {
                 config,
                 print,

@@ -448,26 +448,41 @@ impl Starter {
     /// # Errors
     /// [`UpstreamError`].
     pub async fn install(&self, admin_url: &str) -> Result<(), UpstreamError> {
-        if self.command != GATEWAY_COMMAND {
-            return self.install_by_program(admin_url).await;
-        }
+        const REPLICAS_PREPARED: &str = "--replicas-prepared";
         let config = Config::load(&self.config(), KINDS).map_err(io::Error::other)?;
-        let admin = Some(admin_url);
+        let (admin, is_own) = (Some(admin_url), self.command == GATEWAY_COMMAND);
         let installed = match AnySection::of(&config.upstream) {
+            // The server has no `aclfile`, so a program can only upgrade this fence.
+            AnySection::Redis(it) => gateway_redis::install::install(it, admin).await,
+            _ if !is_own => Ok(Vec::new()),
             AnySection::Postgres(it) => gateway_postgres::install::install(it, admin).await,
             AnySection::Mysql(it) => gateway_mysql::install::install(it, admin).await,
-            AnySection::Redis(it) => gateway_redis::install::install(it, admin).await,
-            AnySection::Store(_) | AnySection::Http(_) => return Ok(()),
+            AnySection::Store(_) | AnySection::Http(_) => Ok(Vec::new()),
         };
-        let failed = |error| UpstreamError::Install(format!("{error}"));
-        installed.map(drop).map_err(failed)
+        installed.map_err(|error| UpstreamError::Install(format!("{error}")))?;
+        match is_own {
+            true => Ok(()),
+            false => match self.install_by_program(admin_url, &[]).await {
+                // Older programs lack this flag.
+                Err(error) if error.to_string().contains(REPLICAS_PREPARED) => {
+                    self.install_by_program(admin_url, &[REPLICAS_PREPARED])
+                        .await
+                }
+                installed => installed,
+            },
+        }
     }
 
-    async fn install_by_program(&self, admin_url: &str) -> Result<(), UpstreamError> {
+    async fn install_by_program(
+        &self,
+        admin_url: &str,
+        flags: &[&str],
+    ) -> Result<(), UpstreamError> {
         let mut install = tokio::process::Command::new(&self.program);
         // The database is the test's own, and has no backups.
         install
             .args(["install", "--backups-prepared"])
+            .args(flags)
             .kill_on_drop(true);
         install.args(["--admin", admin_url, "--config"]);
         let output = install.arg(self.config()).output().await;

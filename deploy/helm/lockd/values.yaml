@@ -46,8 +46,11 @@ gateway:
   # with the gateways' pod settings runs `gateway install` before each installation and upgrade.
   adminSecretName: ""
   # Confirms that every `pg_dump` of the database excludes the schemas `fence` and `fence_api`.
-  # Otherwise the first Job stops if the fence would break such a dump.
+  # Otherwise the first Job stops if the database has an ordinary login.
   backupsPrepared: false
+  # Confirms that the replicas of a MariaDB or MySQL server can take the fence. Otherwise the first
+  # Job stops if the server has any.
+  replicasPrepared: false
   # The ports of `listen` and `metrics` in gateway.toml.
   port: 6543
   metricsPort: 9464

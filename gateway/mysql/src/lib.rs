@@ -40,7 +40,7 @@ use self::fence::session::{Session, Writer};
 use self::fence::vouching;
 use self::relay::shell::Shell;
 pub use self::section::KIND;
-pub use self::setup::{administrator, cells, survey};
+pub use self::setup::{administrator, cells, replicas, survey};
 pub use self::setup::{check, install, uninstall};
 use self::wire::authentication::{AtLimit, Authenticated, AuthenticationError, Greeted};
 pub use self::wire::connection;

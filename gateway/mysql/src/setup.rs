@@ -7,6 +7,7 @@ pub mod check;
 pub(super) mod guard;
 pub mod install;
 pub(super) mod preflight;
+pub mod replicas;
 pub(super) mod script;
 pub mod survey;
 pub mod uninstall;

@@ -1,6 +1,5 @@
 //! `gateway install`, `check` and `uninstall` for PostgreSQL.
 
-mod backups;
 pub(super) mod bypasses;
 pub mod cells;
 pub mod check;

@@ -17,14 +17,42 @@ use super::report::{fenced_by, print_findings, print_other_cells};
 use super::{Failure, admin_url, nothing_to_install, output, runtime};
 use crate::kinds::{AnySection, KINDS};
 
+/// The confirmations without which a first installation in an SQL server may stop.
+#[derive(Clone, Copy, clap::Args)]
+pub(super) struct Prepared {
+    /// Install in PostgreSQL despite a publication FOR ALL TABLES. Its subscriptions stop until
+    /// their databases have the fence's tables.
+    #[arg(long)]
+    ignore_publications: bool,
+    /// Confirm that every `pg_dump` of the database excludes the schemas `fence` and `fence_api`.
+    /// Otherwise a first installation stops if the database has an ordinary login.
+    #[arg(long)]
+    backups_prepared: bool,
+    /// Confirm that the replicas of a MariaDB or MySQL server, and other readers of its binary log,
+    /// can take the fence. Otherwise a first installation stops if the server has any.
+    #[arg(long)]
+    pub(super) replicas_prepared: bool,
+}
+
+impl Prepared {
+    pub(super) fn for_postgres(self) -> Options {
+        Options {
+            ignores_publications: self.ignore_publications,
+            ignores_backups: self.backups_prepared,
+            is_trial: false,
+        }
+    }
+}
+
 /// Installs the fence in the configured server, or prints the commands that would.
 pub(super) fn run(
     file: &Path,
     print: bool,
     admin: Option<&str>,
-    options: Options,
+    prepared: Prepared,
+    leaves_users_unsaved: bool,
 ) -> Result<(), Failure> {
-    let config = Config::load(file, KINDS)?;
+    let (config, options) = (Config::load(file, KINDS)?, prepared.for_postgres());
     if !print {
         print_findings(&advice::findings(&config));
         runtime()?.block_on(require_verified(&config))?;
@@ -59,9 +87,13 @@ pub(super) fn run(
                 )),
             }
         }
-        AnySection::Mysql(config) if print => output::print(&mysql::install::sql(config))?,
+        AnySection::Mysql(config) if print => {
+            let refusal = (!prepared.replicas_prepared).then(mysql::replicas::refusal);
+            output::print(&(refusal.unwrap_or_default() + &mysql::install::sql(config)))?
+        }
         AnySection::Mysql(config) => {
-            print_findings(&runtime()?.block_on(mysql::survey::before_install(config, admin))?);
+            let notes = mysql::replicas::before_install(config, admin, prepared.replicas_prepared);
+            print_findings(&runtime()?.block_on(notes)?);
             let is_old = runtime()?.block_on(mysql::survey::ignores_replicas(config, admin))?;
             let notes = runtime()?.block_on(mysql::install::install(config, admin))?;
             print_findings(&notes);
@@ -71,8 +103,12 @@ pub(super) fn run(
         }
         AnySection::Redis(config) if print => output::print(&redis::install::text(config))?,
         AnySection::Redis(config) => {
-            let left_to_do = runtime()?.block_on(redis::install::install(config, admin))?;
-            print_findings(&left_to_do);
+            let options = redis::install::Options {
+                leaves_users_unsaved,
+                disables_default: false,
+            };
+            let installing = redis::install::install_with(config, admin, options);
+            print_findings(&runtime()?.block_on(installing)?);
             print_rules_hold(config.guards.len());
         }
         AnySection::Store(_) | AnySection::Http(_) => return Err(nothing_to_install(file)),

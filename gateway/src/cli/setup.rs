@@ -23,7 +23,6 @@ use gateway_core::installed::Installed;
 use gateway_core::process::server_certificates::require_verified;
 use gateway_core::telemetry::findings::Finding;
 use gateway_mysql::config::MysqlConfig;
-use gateway_postgres::sql::Options;
 use lockd_runtime::listen::Address;
 use lockd_runtime::machine::{GATEWAY_CLIENT_CONFIG, Machine};
 
@@ -32,6 +31,7 @@ use self::files::Files;
 use self::identity::Identity;
 use self::instance::Instance;
 use self::service::Service;
+use super::install::Prepared;
 use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report, runtime};
 use crate::kinds::KINDS;
 
@@ -78,12 +78,8 @@ pub(super) struct SetupArgs {
     /// The port on loopback, or the address, of the metrics; 9543 by default. They have no login.
     #[arg(long, value_name = "ADDR", value_parser = tcp)]
     metrics: Option<Address>,
-    /// Install in PostgreSQL despite a publication FOR ALL TABLES, as with `install`.
-    #[arg(long)]
-    ignore_publications: bool,
-    /// Confirm that every `pg_dump` excludes the fence's schemas, as with `install`.
-    #[arg(long)]
-    backups_prepared: bool,
+    #[command(flatten)]
+    prepared: Prepared,
     /// Examine the database and print the steps, but change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -108,9 +104,6 @@ impl SetupArgs {
         require_own_marks(&files.config, &installed)?;
         let identity = identity::test(&files.config.locks)?;
         let announced = self.announce_side_effects(&files.config, &planned)?;
-        if !self.backups_prepared {
-            planned.require_working_backups()?;
-        }
 
         files.write(&machine, account).map_err(unusable)?;
         let service = Service {
@@ -131,7 +124,7 @@ impl SetupArgs {
         let config = Config::load(&files.path, KINDS)?;
         let database = Database::new(&config, &self.admin)?;
         let database = database.with_ca_command(files.ca_command.as_deref());
-        database.install(self.options())?;
+        database.install(self.prepared.for_postgres())?;
         let only_new = |found: &mut Vec<Finding>| found.retain(|it| !announced.contains(it));
         if let Err(failure) = check::run_loaded(config.clone(), &files.path, only_new) {
             // If the gateway's login is the cause, its error comes with a remedy.
@@ -167,7 +160,7 @@ impl SetupArgs {
             report::print_findings(&[Finding::note(what, Some(remedy))]);
         }
         self.announce_side_effects(&files.config, &planned)?;
-        planned.rehearse(self.options())?;
+        planned.rehearse(self.prepared.for_postgres())?;
         if let Some(password) = variable("LOCKD_JOB_PASSWORD") {
             for user in &self.fenced_users {
                 planned.log_in_as_job(user, &password)?;
@@ -190,27 +183,20 @@ impl SetupArgs {
         Ok(installed)
     }
 
-    /// Prints and returns the notes on the installation's effects on other programs.
+    /// Prints and returns the notes on the installation's effects on other programs. Fails as a
+    /// first installation would for those, but before any file is written.
     fn announce_side_effects(
         &self,
         config: &Config,
         planned: &Database<'_>,
     ) -> Result<Vec<Finding>, Failure> {
-        let mut notes = planned.side_effects()?;
+        let mut notes = planned.side_effects(self.prepared)?;
         notes.extend(planned.low_connection_limit()?);
         if self.name.is_some() && config.upstream.get::<MysqlConfig>().is_some() {
             notes.push(Finding::note(SHARED_FENCE, None));
         }
         report::print_findings(&notes);
         Ok(notes)
-    }
-
-    fn options(&self) -> Options {
-        Options {
-            ignores_publications: self.ignore_publications,
-            ignores_backups: self.backups_prepared,
-            is_trial: false,
-        }
     }
 
     fn listen(&self) -> Address {

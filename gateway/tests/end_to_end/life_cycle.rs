@@ -71,7 +71,11 @@ struct Shop {
 impl Shop {
     async fn administer(&self, command: &str) {
         let url = self.servers.admin_url(0);
-        let (code, said) = run_gateway(&[command, "--admin", &url], &self.config);
+        let mut arguments = vec![command, "--admin", &url];
+        if command == "install" && self.runs == 0 {
+            arguments.extend(["--backups-prepared", "--replicas-prepared"]);
+        }
+        let (code, said) = run_gateway(&arguments, &self.config);
         assert_eq!(code, Some(0), "{said}");
         self.assert_healthy(command).await;
     }

@@ -102,7 +102,7 @@ fn wrong_flags_and_dry_runs_change_nothing(fleet: &Fleet, machine: &Machine) {
         let unprepared = ["setup", "--admin", &url, "--listen=0", "--metrics=0"];
         for flags in [&["--dry-run"][..], &[]] {
             let said = machine.run(1, &[&unprepared, flags].concat());
-            assert_says(&said, "for these roles: boss. Nothing was changed");
+            assert_says(&said, "for these roles: boss, job\n");
         }
     }
     let bare = fleet.machine(9);

@@ -112,12 +112,16 @@ fn follow_page(
     let servers = Vec::from_iter(servers.map(|(it, n)| format!("10.0.1.{n}:{}", it.port())));
     let [gateway_setup, prepared] = [gateway_setup, prepared]
         .map(|it| for_server(site, &it.replace("10.0.1.1,10.0.1.2", &servers.join(","))));
+    let flag = site.choose("--backups-prepared", "--replicas-prepared");
+    let prepared = prepared.replace("--backups-prepared", flag);
     let [url, ..] = hosts.each_ref().map(|host| {
         host.receive(&site.home("own").join("ca.pem"), "/root");
-        let is_stopped = site.kind == Database::Postgres && host.name == hosts[0].name;
+        let has_effects = site.kind == Database::Postgres || servers.len() > 1;
+        let is_stopped = has_effects && host.name == hosts[0].name;
         if is_stopped {
             let said = host.try_run("root", &gateway_setup).unwrap_err();
-            assert!(said.contains("for these roles: app, nightly."), "{said}");
+            let effect = site.choose("roles: app, fence_admin, nightly\n", "--replicas-prepared");
+            assert!(said.contains(effect), "{said}");
         }
         let said = host.set_up(if is_stopped {
             &prepared

@@ -25,7 +25,8 @@ spec:
         - name: install
           {{- include "lockd.container" . | nindent 10 }}
           command: [gateway, install, --config, /etc/lockd/gateway.toml, --admin, $(ADMIN_URL)
-            {{- if .Values.gateway.backupsPrepared }}, --backups-prepared{{ end }}]
+            {{- if .Values.gateway.backupsPrepared }}, --backups-prepared{{ end }}
+            {{- if .Values.gateway.replicasPrepared }}, --replicas-prepared{{ end }}]
           env:
             - name: ADMIN_URL
               valueFrom: { secretKeyRef: { name: {{ $admin }}, key: url } }

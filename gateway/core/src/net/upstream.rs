@@ -177,7 +177,19 @@ pub enum InstallError {
     NoAdministrator { scheme: &'static str },
 }
 
+/// The line above the effects for which a first installation stops.
+pub const UNPREPARED: &str = "the fence could harm other programs. Nothing was changed.";
+
 impl InstallError {
+    /// Lists the effects for which an installation stops, each with its remedy.
+    pub fn unprepared(effects: impl IntoIterator<Item = (String, String)>) -> InstallError {
+        let mut text = UNPREPARED.to_owned();
+        for (what, remedy) in effects {
+            text += &format!("\n- {what}\n  {}", remedy.replace('\n', "\n  "));
+        }
+        InstallError::Missing(text)
+    }
+
     pub fn authentication(error: CallError, sources: &Sources) -> InstallError {
         InstallError::Authentication {
             error: Box::new(error),

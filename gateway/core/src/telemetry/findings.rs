@@ -1,5 +1,7 @@
 //! The findings of `gateway check`, for any kind of server.
 
+pub use lockd_runtime::machine::quoted;
+
 /// The severity of a finding of `gateway check`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {

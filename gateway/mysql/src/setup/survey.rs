@@ -1,10 +1,9 @@
-//! Examines a server before an installation: its fence, its replicas, the administrator's rights,
-//! and the user and TLS that jobs need. Changes nothing.
+//! Examines a server before an installation: its fence, the administrator's rights, and the user
+//! and TLS that jobs need. Changes nothing.
 
 use gateway_core::config::UpstreamTls;
 use gateway_core::installed::{Installed, Unfit};
 use gateway_core::net::upstream::InstallError;
-use gateway_core::telemetry::findings::Finding;
 use lockd_protocol::types::Token;
 use mysql_async::Row;
 
@@ -33,10 +32,6 @@ const TABLES: &str =
 /// The first revision of the fence that records a replica.
 const RECORDS_REPLICAS_FROM: u32 = 6;
 
-/// Counts the readers of the binary log. `SHOW REPLICAS` would need a further right.
-const LOG_READERS: &str =
-    "select count(*) from information_schema.processlist pr where pr.command like 'Binlog Dump%'";
-
 /// Describes each account of a user. The comparison is binary, as the gateway's is.
 const ACCOUNTS: &str = "select concat(u.user, '@', u.host) = current_user(), u.super_priv = 'Y' \
     from mysql.user u where cast(u.user as binary) = cast(? as binary) \
@@ -44,36 +39,6 @@ const ACCOUNTS: &str = "select concat(u.user, '@', u.host) = current_user(), u.s
 
 /// Asks whether the binary log keeps the administrator from creating functions and triggers.
 const IS_UNTRUSTED: &str = "select @@log_bin and not @@log_bin_trust_function_creators";
-
-/// Returns a note if the server may have readers of its binary log, whose settings it does not
-/// know. Only a failed login is an error.
-pub async fn before_install(
-    config: &MysqlConfig,
-    admin_url: Option<&str>,
-) -> Result<Vec<Finding>, InstallError> {
-    let primary = Box::pin(Administrator::locate(config, admin_url)).await?;
-    let mut admin = Box::pin(Administrator::connect(&primary, admin_url)).await?;
-    let counted = admin.rows::<u64>(LOG_READERS, ()).await;
-    admin.disconnect().await;
-    let readers = match counted.map(|mut rows| rows.pop()) {
-        Ok(None | Some(0)) => return Ok(Vec::new()),
-        Ok(Some(1)) => "1 reader of the binary log is connected".to_owned(),
-        Ok(Some(count)) => format!("{count} readers of the binary log are connected"),
-        Err(error) => format!("cannot count the readers of the binary log ({error})"),
-    };
-    let what = format!(
-        "{readers}. The installation stops each replica that filters out the schema fence with \
-         replicate-wild-do-table, replicate-wild-ignore-table or replicate-ignore-db. It can also \
-         stop an older Debezium, such as 3.0, which cannot parse the fence's routines"
-    );
-    let remedy = "on such a replica, run this beforehand, or to resume it:\n\
-                  set sql_log_bin = 0; create database if not exists fence; start replica;\n\
-                  a replica that may be promoted must instead replicate the schema fence and the \
-                  accounts: see docs/gateway/mariadb.md\n\
-                  upgrade such a Debezium, or set \
-                  schema.history.internal.skip.unparseable.ddl=true";
-    Ok(vec![Finding::note(what, Some(remedy.to_owned()))])
-}
 
 /// Returns whether the server has a fence whose gateways ignore the record of a replica. The
 /// revision decides, because a downgrade leaves that record in place.

@@ -107,8 +107,9 @@ async fn install_finds_the_primary_before_accounts_exist_mariadb_only() {
     let pair = Pair::new().await;
     let file = pair.bed.settings_at(pair.hosts()).write(&pair.bed.dir);
     let admin = pair.bed.server.url("root", "");
-    for command in ["uninstall", "uninstall", "install"] {
-        expect_gateway(&[command, "--admin", &admin], &file, 0, "");
+    let install = ["install", "--replicas-prepared"];
+    for command in [&["uninstall"][..], &["uninstall"], &install] {
+        expect_gateway(&[command, &["--admin", &admin]].concat(), &file, 0, "");
         pair.catch_up();
     }
     assert_eq!(code(&mut pair.bed.bypass().await, WRITE).await, "FN002");

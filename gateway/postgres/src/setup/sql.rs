@@ -1,10 +1,10 @@
 //! The fence's SQL for one configuration, as text. Runs nothing.
 
 use gateway_core::config::{Policy, machine_role};
+use gateway_core::net::upstream::UNPREPARED;
 use gateway_core::rules::{LockPattern, TableLock, TableRule};
 use serde_json::{Value, json};
 
-use super::backups;
 use crate::config::PostgresConfig;
 use crate::fence::primary::HAS_REPLICA;
 
@@ -21,6 +21,7 @@ pub(crate) const JOIN_OWNER: &str = include_str!("../sql/join_owner.sql");
 const LEAVE_OWNER: &str = include_str!("../sql/leave_owner.sql");
 const LOST_HOLDERS: &str = include_str!("../sql/lost_holders.sql");
 const MACHINE_ROLES: &str = include_str!("../sql/machine_roles.sql");
+const NEIGHBOURS: &str = include_str!("../sql/neighbours.sql");
 const NEW_TABLES: &str = include_str!("../sql/new_tables.sql");
 const PIN: &str = include_str!("../sql/pin.sql");
 const REPLICAS: &str = include_str!("../sql/replicas.sql");
@@ -63,7 +64,7 @@ pub(super) const TABLES_FOR_SUBSCRIBERS: &str = "create schema fence
 pub struct Options {
     /// Install a new fence although a publication for all tables would include it.
     pub ignores_publications: bool,
-    /// Install a new fence although some roles cannot dump it.
+    /// Install a new fence although the database has ordinary logins, whose dumps it can break.
     pub ignores_backups: bool,
     /// Label the fence as one that `gateway dev --uninstall` may remove.
     pub is_trial: bool,
@@ -99,23 +100,16 @@ pub fn install_with(config: &PostgresConfig, options: Options) -> String {
 /// Returns the statements of [`install`], without the password and the transaction.
 pub(crate) fn body(config: &PostgresConfig, options: Options) -> String {
     let trial = if options.is_trial { OF_TRIAL } else { "" };
-    let ignores_publications = options.ignores_publications.to_string();
     let observes = config.policy == Policy::Observe;
     let rules = literal(&rules(config).to_string());
-    let spare_backups = match options.ignores_backups {
-        true => String::new(),
-        false => backups::refusal(),
-    };
     for_administrator(&[
-        &spare_backups,
+        &spare_neighbours(options),
         &format!("set local fence.rules = {rules};"),
         // Do not validate function bodies: during an upgrade they refer to a column that is added
         // last.
         "set local check_function_bodies = off;",
         &FENCE
             .replace("{join_owner}", JOIN_OWNER)
-            .replace("{ignores_publications}", &ignores_publications)
-            .replace("{tables_for_subscribers}", &literal(TABLES_FOR_SUBSCRIBERS))
             .replace("{version}", &format!("{NAME}{VERSION}")),
         ERAS,
         BLOCKERS,
@@ -140,6 +134,19 @@ pub(crate) fn body(config: &PostgresConfig, options: Options) -> String {
         VIEWS,
         SCHEMA_USAGE,
     ])
+}
+
+/// Returns a statement that fails if this is a first installation, and could harm other programs.
+pub(super) fn spare_neighbours(options: Options) -> String {
+    NEIGHBOURS
+        .replace("{ignores_backups}", &options.ignores_backups.to_string())
+        .replace(
+            "{ignores_publications}",
+            &options.ignores_publications.to_string(),
+        )
+        .replace("{of_trial}", &literal(OF_TRIAL))
+        .replace("{unprepared}", &literal(UNPREPARED))
+        .replace("{tables_for_subscribers}", &literal(TABLES_FOR_SUBSCRIBERS))
 }
 
 /// Wraps SQL for an administrator that may have joined `fence_owner` to run it. Fixes the search

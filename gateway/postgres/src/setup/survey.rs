@@ -7,7 +7,6 @@ use gateway_core::installed::{Installed, Unfit};
 use gateway_core::net::upstream::{CallError, InstallError};
 use lockd_protocol::types::Token;
 
-use super::backups;
 use super::install::{administrator, run_until};
 use super::sql::{self, REVISION, VERSION};
 use crate::config::PostgresConfig;
@@ -89,10 +88,14 @@ pub async fn job_user(
     })
 }
 
-/// Fails if a first installation would break somebody's `pg_dump`.
-pub async fn spare_backups(config: &PostgresConfig, admin_url: &str) -> Result<(), InstallError> {
+/// Fails if this would be a first installation that could harm other programs.
+pub async fn spare_neighbours(
+    config: &PostgresConfig,
+    admin_url: &str,
+    options: sql::Options,
+) -> Result<(), InstallError> {
     let client = administrator(config, Some(admin_url)).await?;
-    let statements = sql::for_administrator(&[&backups::refusal()]);
+    let statements = sql::for_administrator(&[&sql::spare_neighbours(options)]);
     run_until(&client, config, Some(admin_url), &statements, "rollback").await?;
     Ok(())
 }

@@ -31,12 +31,10 @@ begin
   create role fence_owner nologin;
 end $lockd$;
 {join_owner}
--- A first installation must not take over a schema of the user's, or stop a subscription.
+-- A first installation must not take over a schema of the user's.
 do $lockd$
 declare
   own regnamespace := to_regnamespace('fence');
-  publications text := (select string_agg(quote_ident(p.pubname), ', ' order by p.pubname)
-    from pg_publication p where p.puballtables);
 begin
   if obj_description(own, 'pg_namespace') like 'lockd fence%'
      or exists (select from pg_class c where c.relnamespace = own and c.relname = 'hw')
@@ -47,11 +45,6 @@ begin
   then
     raise exception 'the schema fence in the database % is not lockd''s', current_database()
       using errcode = 'invalid_schema_name', hint = 'Rename it: the fence needs that name.';
-  elsif publications is not null and not {ignores_publications} then
-    raise exception 'the publication % is for all tables, so it would include the fence''s, and '
-        'each subscription to it would stop. Nothing was changed', publications
-      using errcode = 'object_in_use', hint = 'Create these tables at the subscribers, and then '
-        || E'repeat this command with --ignore-publications:\n' || {tables_for_subscribers};
   end if;
 end $lockd$;
 -- Let fence_owner terminate the backends of stale writers, and see when each backend started. It

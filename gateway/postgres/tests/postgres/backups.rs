@@ -1,4 +1,4 @@
-//! A first installation stops if it would break somebody's `pg_dump`.
+//! A first installation stops if it could break somebody's `pg_dump`.
 
 use gateway_fixtures::{Bed, run_gateway};
 
@@ -36,9 +36,9 @@ async fn assert_stops(bed: &Bed, roles: &str) {
     assert_eq!(code, Some(1), "{by_install}");
     let (_, script) = gateway(bed, &["install", "--print"]);
     let by_script = admin.batch_execute(&script).await.unwrap_err();
-    let roles = format!("for these roles: {roles}. Nothing was changed");
+    let roles = format!("for these roles: {roles}\n");
     for said in [by_install, by_script.as_db_error().unwrap().to_string()] {
-        for part in [&roles, &EXCLUSIONS.join(" "), FLAG] {
+        for part in [&roles, "Nothing was changed", &EXCLUSIONS.join(" "), FLAG] {
             assert!(said.contains(part), "{said}");
         }
     }
@@ -52,9 +52,10 @@ async fn assert_stops(bed: &Bed, roles: &str) {
 async fn only_a_first_install_stops_for_a_backup() {
     let roles = "create role reader; grant select on all tables in schema public to reader;
         create role \"by role\" login noinherit in role reader;
-        create role partial login; grant select on orders to partial";
+        create role partial login; grant select on orders to partial;
+        create role backup login in role pg_read_all_data";
     let bed = prepare(roles).await;
-    assert_stops(&bed, "app, \"by role\"").await;
+    assert_stops(&bed, "app, backup, \"by role\", partial").await;
     assert!(bed.can_dump("app", &[]));
     for flags in [&[FLAG][..], &[]] {
         let (code, said) = install(&bed, flags);
@@ -62,6 +63,7 @@ async fn only_a_first_install_stops_for_a_backup() {
     }
     assert!(!bed.can_dump("app", &[]));
     assert!(bed.can_dump("app", &EXCLUSIONS));
+    assert!(bed.can_dump("backup", &[]) && bed.can_dump("postgres", &[]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,11 +73,22 @@ async fn a_database_without_tables_stops_the_install_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_that_keep_working_do_not_stop_the_install() {
-    let roles = "revoke select on stock from app;
-        create role backup login in role pg_read_all_data";
-    let bed = prepare(roles).await;
+async fn roles_that_cannot_log_in_here_do_not_stop_the_install() {
+    let bed = prepare("create role reader; create role boss login superuser").await;
+    let revoke = format!("revoke connect on database {} from public", bed.database);
+    bed.sql(&revoke).await;
     let (code, said) = install(&bed, &[]);
     assert_eq!(code, Some(0), "{said}");
-    assert!(bed.can_dump("backup", &[]) && bed.can_dump("postgres", &[]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_stop_names_both_the_backups_and_a_publication() {
+    let bed = prepare("create publication feed for all tables").await;
+    let (code, said) = install(&bed, &[]);
+    let flags = [FLAG, "--ignore-publications"];
+    assert!(
+        code == Some(1) && flags.iter().all(|it| said.contains(it)),
+        "{said}"
+    );
+    assert_eq!(install(&bed, &flags).0, Some(0));
 }

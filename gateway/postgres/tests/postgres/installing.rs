@@ -135,7 +135,7 @@ async fn an_uninstall_with_too_many_tables_names_a_way_that_works() {
 }
 
 #[tokio::test]
-async fn install_and_check_name_the_roles_whose_dumps_change() {
+async fn install_and_check_name_the_roles_that_can_read_passes() {
     let bed = bare_bed().await;
     let roles = "revoke all on free from public; grant select on free to app;
         create role reader login in role pg_read_all_data";
@@ -147,9 +147,8 @@ async fn install_and_check_name_the_roles_whose_dumps_change() {
         install(&config, Some(&url)).await.unwrap(),
         check(&config).await.unwrap(),
     ] {
-        for end in ["except the fence's: app", "current holder: reader"] {
-            assert!(found.iter().any(|it| it.what.ends_with(end)), "{found:?}");
-        }
+        let is_named = found.iter().any(|it| it.what.ends_with("holder: reader"));
+        assert!(is_named, "{found:?}");
     }
     assert!(!bed.can_dump("app", &[]) && bed.can_dump("app", &["--exclude-schema=fence"]));
     assert!(bed.can_dump("reader", &[]));

@@ -95,12 +95,12 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
         (by_install.as_str(), "--exclude-schema=fence"),
         (&*briefly, "docs/operate/database.md"),
     ] {
-        for part in ["except the fence's: app", remedy, "Doctrine"] {
+        for part in [remedy, "Doctrine"] {
             assert!(said.contains(part), "{said}");
         }
     }
     let notes = briefly.lines().filter(|it| it.starts_with("note: "));
-    assert_eq!(notes.count(), 2, "{briefly}");
+    assert_eq!(notes.count(), 1, "{briefly}");
     assert!(!briefly.contains("--exclude-schema"), "{briefly}");
     let (_, script) = gateway(&bed, &["install", PREPARED, "--print"]);
     let by_script = admin.batch_execute(&script).await.unwrap_err();

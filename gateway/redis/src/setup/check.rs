@@ -10,7 +10,7 @@ use gateway_core::telemetry::findings::{Finding, Severity};
 
 use super::gains::{Gains, Rights};
 use super::nodes::{Node, Nodes};
-use super::persistence::UserFile;
+use super::persistence::HOW_TO_SAVE;
 use super::report::Report;
 use super::saved_users::{self, Before};
 use super::{data, install, replay, support};
@@ -69,6 +69,9 @@ async fn past_gains(config: &RedisConfig) -> Outcome<Vec<Finding>> {
         };
         // The copy is always disabled, so it cannot show whether logins were allowed on purpose.
         let mut own = Rights::of(&kept.rights);
+        if kept.before == Before::Off && own.only_allow_reading() {
+            continue;
+        }
         own.is_enabled = true;
         let gains = Gains::find(&own, &Rights::of(&user), config, &commands);
         if !gains.is_empty() {
@@ -464,8 +467,7 @@ impl Checked<'_> {
         }
         // No command shows the content of the server's file.
         let what = "the server forgets its users when it restarts, unless they were saved";
-        let file = UserFile::find(self.link).await?;
-        self.note(what, Some(file.how_to_save()));
+        self.note(what, Some(HOW_TO_SAVE));
         let notes = install::notes(self.link, self.config).await?;
         self.report.findings.extend(notes);
         // Valkey 9.1 lists its built-in Lua engine as a module.

@@ -8,7 +8,7 @@ use std::fmt;
 
 use crate::config::RedisConfig;
 use crate::fence::acl;
-use crate::rules::{KeyPattern, glob};
+use crate::rules::{FENCE_KEY, KeyPattern, glob};
 use crate::wire::commands::Command;
 use crate::wire::resp::Value;
 
@@ -191,6 +191,20 @@ impl<'a> Rights<'a> {
     /// selectors write.
     pub(crate) fn look_fenced(&self) -> bool {
         self.root.readable == ["*"] && self.root.writable.is_empty() && !self.others.is_empty()
+    }
+
+    /// Whether the user can do nothing yet, and has only been allowed to read all keys. That is how
+    /// an operator consents to a new user.
+    pub(crate) fn only_allow_reading(&self) -> bool {
+        let is_unused = !self.is_enabled && self.others.is_empty();
+        is_unused && self.root.commands == ["-@all"] && self.root.reads_all_keys()
+    }
+
+    /// Whether the user may use some keys besides a fence's own, but may not read all.
+    pub(crate) fn has_limited_keys(&self) -> bool {
+        let mut globs = self.selectors().flat_map(|it| [&it.readable, &it.writable]);
+        globs.any(|globs| globs.iter().any(|glob| !glob.contains(FENCE_KEY)))
+            && !self.selectors().any(Selector::reads_all_keys)
     }
 
     fn selectors(&self) -> impl Iterator<Item = &Selector<'a>> {

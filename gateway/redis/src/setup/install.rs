@@ -1,12 +1,15 @@
 //! `gateway install`: creates the fence's users, and saves them. It changes nothing until all
 //! checks have passed.
 
+use gateway_core::config::Endpoint;
 use gateway_core::net::tasks::Boxed;
 use gateway_core::net::upstream::{CallError, InstallError};
 use gateway_core::telemetry::findings::Finding;
 
 use super::administrator::{NodeStep, SetupError};
 use super::nodes::{Node, Nodes};
+use super::persistence::HOW_TO_SAVE;
+use super::preflight::{NEW_ADMINISTRATOR, Obstacle};
 use super::replay::{Replay, Rights};
 use super::{data, persistence, preflight, saved_users, support};
 use crate::config::RedisConfig;
@@ -51,7 +54,6 @@ const GATEWAY_RIGHTS: &[&str] = &[
     "+info",
     "+ping",
     "+config|get",
-    "+config|rewrite",
     "+command",
     "+module|list",
 ];
@@ -112,8 +114,17 @@ pub fn text(config: &RedisConfig) -> String {
     text
 }
 
-/// Installs the fence on every node, as the administrator of `admin` or else as the gateway's own
-/// user. Returns notes for the operator.
+/// The choices of a first installation that come from the command line.
+#[derive(Clone, Copy)]
+pub struct Options {
+    /// Install although the server cannot save its users.
+    pub leaves_users_unsaved: bool,
+    /// Install although that disables the user `default`. No flag sets this.
+    pub disables_default: bool,
+}
+
+/// Installs the fence on every node of a deployment that the caller has created itself, as the
+/// administrator of `admin` or else as the gateway's own user. Returns notes for the operator.
 ///
 /// # Errors
 /// [`InstallError`].
@@ -121,35 +132,62 @@ pub fn install<'a>(
     config: &'a RedisConfig,
     admin: Option<&'a str>,
 ) -> Boxed<'a, Result<Vec<Finding>, InstallError>> {
-    Box::pin(async move { Ok(run(config, admin).await?) })
+    let options = Options {
+        leaves_users_unsaved: true,
+        disables_default: true,
+    };
+    install_with(config, admin, options)
 }
 
-async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, SetupError> {
+/// Like [`install`], with options.
+pub fn install_with<'a>(
+    config: &'a RedisConfig,
+    admin: Option<&'a str>,
+    options: Options,
+) -> Boxed<'a, Result<Vec<Finding>, InstallError>> {
+    Box::pin(async move { Ok(run(config, admin, options).await?) })
+}
+
+async fn run(
+    config: &RedisConfig,
+    admin: Option<&str>,
+    options: Options,
+) -> Result<Vec<Finding>, SetupError> {
     if config.is_in_data() {
         return Ok(data::install(config, admin).await?);
     }
-    let mut plans = Vec::new();
+    let (mut plans, has_several_nodes) = (Vec::new(), config.has_several_nodes());
     for node in Nodes::reach(config, admin).await?.all(config)? {
         let endpoint = node.endpoint.clone();
-        plans.push(match Plan::new(node, config.has_several_nodes()).await {
-            Err(error) if config.has_several_nodes() => {
+        plans.push(match Plan::new(node, has_several_nodes, options).await {
+            Err(error) if has_several_nodes => {
                 return Err(SetupError::at(NodeStep::Preflight(endpoint), error));
             }
             plan => plan?,
         });
     }
+    require_no_obstacle(&plans, has_several_nodes)?;
     // Replicas come first, so the last node is a primary if there is one.
     if let Some(last) = plans.last_mut() {
         preflight::require(support::role(&mut last.node.link).await?)?;
     }
+    // Only a save shows whether the file can be written. It replaces the file, so it comes last.
+    for plan in plans.iter_mut().filter(|plan| plan.must_save) {
+        plan.test_saving().await?;
+    }
+    require_no_obstacle(&plans, has_several_nodes)?;
     let mut all_notes = Vec::new();
     for mut plan in plans {
         let mut link = plan.apply().await?;
-        let saving = persistence::save(&mut link).await?;
-        let mut notes = Vec::from_iter(saving.note());
+        let failure = persistence::save(&mut link).await?;
+        let mut notes = Vec::from_iter(failure.iter().map(|reason| {
+            let what =
+                format!("the users are not saved ({reason}), so a restart undoes this change");
+            Finding::note(what, Some(HOW_TO_SAVE.into()))
+        }));
         notes.extend(self::notes(&mut link, config).await?);
         let was_lossy = plan.replay.loses_transactions() && !plan.replay.is_enabled();
-        if was_lossy && saving.failure.is_some() {
+        if was_lossy && failure.is_some() {
             let what = "with the users that were saved until now, a restart loses the writes of \
                         transactions and scripts";
             notes.push(Finding::note(what, Some("save the users now".into())));
@@ -170,6 +208,30 @@ async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, 
     Ok(all_notes)
 }
 
+/// Fails with the obstacles of all nodes. One that several nodes share is listed once.
+fn require_no_obstacle(plans: &[Plan], names_nodes: bool) -> Result<(), InstallError> {
+    let mut all: Vec<(&Obstacle, Vec<&Endpoint>)> = Vec::new();
+    for plan in plans {
+        for obstacle in &plan.obstacles {
+            match all.iter_mut().find(|(known, _)| *known == obstacle) {
+                Some((_, nodes)) => nodes.push(&plan.node.endpoint),
+                None => all.push((obstacle, vec![&plan.node.endpoint])),
+            }
+        }
+    }
+    let in_words = |((what, remedy), nodes): &(&Obstacle, Vec<&Endpoint>)| {
+        let nodes = Vec::from_iter(nodes.iter().map(ToString::to_string)).join(", ");
+        match names_nodes {
+            true => (format!("{nodes}: {what}"), remedy.clone()),
+            false => (what.clone(), remedy.clone()),
+        }
+    };
+    match all.is_empty() {
+        true => Ok(()),
+        false => Err(InstallError::unprepared(all.iter().map(in_words))),
+    }
+}
+
 /// Returns a note for the operator if a primary has replicas that the configuration does not name.
 async fn uncovered_replicas(
     primary: &mut Link,
@@ -184,38 +246,80 @@ async fn uncovered_replicas(
     Ok(is_uncovered.then(|| Finding::note(what, Some(remedy.into()))))
 }
 
-/// The commands that install the fence on one Redis node, after all checks have passed.
+/// The commands that install the fence on one Redis node, and the reasons not to run them.
 struct Plan {
     node: Node,
     profile: Profile,
     replay: Replay,
     commands: Vec<Vec<String>>,
+    obstacles: Vec<Obstacle>,
+    /// Whether the installation depends on the node's ability to save its users.
+    must_save: bool,
+    /// The user that the operator can log in as, once all remedies are taken.
+    administrator: String,
 }
 
 impl Plan {
-    async fn new(mut node: Node, can_fail_over: bool) -> Result<Plan, InstallError> {
+    async fn new(
+        mut node: Node,
+        can_fail_over: bool,
+        options: Options,
+    ) -> Result<Plan, InstallError> {
         let (link, config) = (&mut node.link, &node.config);
         preflight::require(support::kind_of_server(link, config).await?)?;
         preflight::require(support::access_list(link).await?)?;
-        preflight::administrator_remains(link, config).await?;
-        preflight::replication_continues(link, config, can_fail_over).await?;
+        let is_first = preflight::is_first(link, config).await?;
         let replay = Replay::read(link).await?;
-        preflight::require(replay.obstacle(config))?;
         let (profile, known) = Profile::read(link, config).await?;
-        preflight::rights_only_shrink(link, config, &profile, &known).await?;
+        let mut obstacles = Vec::from_iter(preflight::administrator_remains(link, config).await?);
+        obstacles.extend(preflight::replication_continues(link, config, can_fail_over).await?);
+        if is_first && !options.disables_default {
+            obstacles.extend(preflight::default_remains(&replay, config));
+        }
+        let loss = replay.obstacle(config);
+        obstacles.extend(loss.map(|it| (it.what, it.remedy.unwrap_or_default())));
+        obstacles.extend(preflight::rights_only_shrink(link, config, &profile, &known).await?);
+
         let runner = link.ask(&["ACL", "WHOAMI"]).await?;
+        let runner = runner.text().unwrap_or_default();
         let mut commands = commands_for(config, &profile);
         if !serves_everybody(&config.users) && !replay.is_closed() {
             // With `off` alone, the open connections of `default` would keep their rights.
             commands.push(owned("ACL SETUSER default off clearselectors -@all"));
         }
-        put_last(&mut commands, runner.text().unwrap_or_default());
-        Ok(Plan {
+        put_last(&mut commands, runner);
+        let administrator = match restricted(config).contains(&runner) {
+            true => NEW_ADMINISTRATOR,
+            false => runner,
+        };
+        let must_save = is_first && !options.leaves_users_unsaved;
+        let lacks_file = must_save && persistence::has_file(link).await? == Some(false);
+        let mut plan = Plan {
+            administrator: administrator.to_owned(),
             node,
             profile,
             replay,
             commands,
-        })
+            obstacles,
+            must_save,
+        };
+        if lacks_file {
+            plan.test_saving().await?;
+        } else if must_save && !plan.obstacles.is_empty() {
+            plan.obstacles.push(persistence::untested());
+        }
+        Ok(plan)
+    }
+
+    /// Saves the present users, and adds an obstacle if that fails.
+    async fn test_saving(&mut self) -> Result<(), CallError> {
+        let node = &mut self.node;
+        if let Some(reason) = persistence::save(&mut node.link).await? {
+            let (tls, user) = (node.config.tls, &self.administrator);
+            let obstacle = persistence::obstacle(&reason, &node.endpoint, tls, user);
+            self.obstacles.push(obstacle);
+        }
+        Ok(())
     }
 
     /// Runs the installation's commands, which change the server's users. Returns a connection of

@@ -1,91 +1,69 @@
-//! Has a server save its users to a file. They are only in its memory otherwise, so a restart would
-//! undo `install` or `uninstall`.
+//! Has a server save its users to its `aclfile`. They are only in its memory otherwise, so a
+//! restart would undo `install` or `uninstall`.
+//!
+//! `CONFIG REWRITE` is no alternative. It resets the mode of the configuration file, copies
+//! passwords into it, and repeats users from other places, after which the server does not start.
 
+use gateway_core::config::{Endpoint, UpstreamTls};
 use gateway_core::net::upstream::CallError;
-use gateway_core::telemetry::findings::Finding;
+use gateway_core::telemetry::findings::quoted;
 
-use crate::wire::link::{Link, field};
+use super::preflight::Obstacle;
+use crate::wire::link::Link;
 use crate::wire::resp::Value;
 
-/// The file in which a server keeps its users.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum UserFile {
-    Acl,
-    Configuration,
-    None,
-    /// The server does not answer `CONFIG GET`.
-    Unknown,
+/// The steps with which an operator saves the users.
+pub(crate) const HOW_TO_SAVE: &str = "with an `aclfile`, run `ACL SAVE` as an administrator; \
+    otherwise store the lines of `ACL LIST` wherever the server's users are defined";
+
+/// Returns whether the server has an `aclfile`, or `None` if it does not answer `CONFIG GET`.
+pub(crate) async fn has_file(link: &mut Link) -> Result<Option<bool>, CallError> {
+    Ok(link.setting("aclfile").await?.map(|it| !it.is_empty()))
 }
 
-/// The result of an attempt to save the users.
-pub(crate) struct Saving {
-    pub(crate) file: UserFile,
-    /// The reason why the users are not saved.
-    pub(crate) failure: Option<String>,
-}
-
-impl UserFile {
-    pub(crate) async fn find(link: &mut Link) -> Result<UserFile, CallError> {
-        match link.setting("aclfile").await?.as_deref() {
-            None => return Ok(UserFile::Unknown),
-            Some("") => {}
-            Some(_) => return Ok(UserFile::Acl),
-        }
-        let info = link.ask(&["INFO", "server"]).await?;
-        Ok(
-            match field(info.text().unwrap_or_default(), "config_file") {
-                Some("") | None => UserFile::None,
-                Some(_) => UserFile::Configuration,
-            },
-        )
+/// Saves the users, and returns the reason if the server cannot. That is no error, because the
+/// users are in effect anyway.
+pub(crate) async fn save(link: &mut Link) -> Result<Option<String>, CallError> {
+    if has_file(link).await? == Some(false) {
+        return Ok(Some("the server has no `aclfile`".into()));
     }
-
-    /// Returns the steps with which an operator saves the users.
-    pub(crate) fn how_to_save(self) -> &'static str {
-        match self {
-            UserFile::Acl => "run `ACL SAVE` as an administrator",
-            UserFile::Configuration => "run `CONFIG REWRITE` as an administrator",
-            UserFile::None => {
-                "start the server with an `aclfile` or a configuration file, and run `gateway \
-                 install` again; or run it after each start"
-            }
-            UserFile::Unknown => "set `aclfile`, and run `ACL SAVE` as an administrator",
-        }
-    }
-}
-
-/// Saves the users. A refusal by the server is no error, because the users are in effect anyway.
-pub(crate) async fn save(link: &mut Link) -> Result<Saving, CallError> {
-    let file = UserFile::find(link).await?;
-    let reply = match file {
-        UserFile::Acl | UserFile::Unknown => link.try_ask(&["ACL", "SAVE"]).await?,
-        UserFile::Configuration => link.try_ask(&["CONFIG", "REWRITE"]).await?,
-        UserFile::None => Value::Error("the server has no file for them".into()),
-    };
-    let failure = match reply {
+    Ok(match link.try_ask(&["ACL", "SAVE"]).await? {
         Value::Error(reason) => Some(reason),
         _ => None,
-    };
-    Ok(Saving { file, failure })
+    })
 }
 
-impl Saving {
-    /// Returns the note for the operator, if anything is left to do.
-    pub(crate) fn note(&self) -> Option<Finding> {
-        let (what, remedy) = match (&self.failure, self.file) {
-            (Some(reason), file) => (
-                format!("the users are not saved ({reason}), so a restart undoes this change"),
-                file.how_to_save(),
-            ),
-            // The server does not tell where a user was defined.
-            (None, UserFile::Configuration) => (
-                "`CONFIG REWRITE` has saved all users in the server's configuration file, and the \
-                 server does not start if a user is defined twice"
-                    .into(),
-                "remove any `user` from the server's command line and from included files",
-            ),
-            (None, _) => return None,
-        };
-        Some(Finding::note(what, Some(remedy.into())))
-    }
+/// Describes a server that cannot save its users, with the commands by which `administrator` gives
+/// it a file. The directory must be private, because each save resets the file's mode.
+pub(crate) fn obstacle(
+    reason: &str,
+    server: &Endpoint,
+    tls: UpstreamTls,
+    administrator: &str,
+) -> Obstacle {
+    let tls = match tls >= UpstreamTls::Require {
+        true => " --tls",
+        false => "",
+    };
+    let (host, port, user) = (quoted(&server.host), server.port, quoted(administrator));
+    let remedy = format!(
+        "either give the server an `aclfile` that it can write. Take any other steps first, and \
+         then run this as the server's account, in its `dir`, with the password in REDISCLI_AUTH:\n\
+         mkdir -p -m 700 acl && redis-cli -h {host} -p {port}{tls} --user {user} ACL LIST \
+         >acl/users.acl && grep -c '^user default' acl/users.acl\n\
+         continue only if that prints 1, because an empty file disables `requirepass`. Remove \
+         each `user` from the server's configuration and command line, add `aclfile \
+         acl/users.acl`, and restart the server\n\
+         or set fence = \"data\" in [redis], which needs no users\n\
+         or repeat this command with --users-unsaved, and save the users yourself"
+    );
+    let what = format!("the users cannot be saved ({reason}), so a restart would undo the fence");
+    (what, remedy)
+}
+
+/// Warns of the one stop that cannot be foreseen, because the test would replace the file.
+pub(crate) fn untested() -> Obstacle {
+    let what = "the next run also stops if the server cannot write its `aclfile`";
+    let remedy = "if that file is read-only, add --users-unsaved, and save the users yourself";
+    (what.into(), remedy.into())
 }

@@ -80,7 +80,12 @@ impl Replay {
 
     /// Whether a restart may lose the writes of a transaction.
     pub(crate) fn loses_transactions(&self) -> bool {
-        self.checks_rights && self.has_file && !self.has_all_rights()
+        self.needs_default() && !self.has_all_rights()
+    }
+
+    /// Whether a restart replays transactions with the rights of `default`.
+    pub(crate) fn needs_default(&self) -> bool {
+        self.checks_rights && self.has_file
     }
 
     /// Whether `default` is disabled, and no connection is logged in as it.
@@ -103,7 +108,7 @@ impl Replay {
     /// Reports that the access-list fence would lose data on this server, whatever `install` does.
     pub(crate) fn obstacle(&self, config: &RedisConfig) -> Option<Finding> {
         let what = format!("{LOSS} on guarded keys while [[redis.app]] names that user");
-        let is_lossy = self.checks_rights && self.has_file && serves_everybody(&config.users);
+        let is_lossy = self.needs_default() && serves_everybody(&config.users);
         is_lossy.then(|| Finding::problem(what, WITHOUT_DEFAULT).harmless())
     }
 

@@ -8,7 +8,7 @@ use gateway_core::telemetry::findings::Finding;
 use super::administrator::SetupError;
 use super::data;
 use super::nodes::Nodes;
-use super::persistence::{self, UserFile};
+use super::persistence::{self, HOW_TO_SAVE};
 use super::replay::{Replay, Rights};
 use super::saved_users::{Before, KEPT, Users};
 use crate::config::RedisConfig;
@@ -113,8 +113,13 @@ async fn remove(
     left.extend(keep_replayable(link).await?);
     if users.names().any(|name| made(&name)) {
         // A restart would bring back the fence that `install` has saved.
-        let saving = persistence::save(link).await?;
-        left.extend(saving.note().filter(|_| saving.file != UserFile::None));
+        left.extend(persistence::save(link).await?.map(|reason| {
+            let what = format!(
+                "the users are not saved ({reason}), so a restart brings back the fence's users if \
+                 they were saved earlier"
+            );
+            Finding::note(what, Some(HOW_TO_SAVE.into()))
+        }));
     }
     Ok(left)
 }

@@ -6,6 +6,7 @@ mod gains;
 mod history;
 mod installing;
 mod modules;
+mod neighbours;
 mod saving;
 
 use gateway_fixtures::redis::{Client, RedisBed, assert_code, command, show};

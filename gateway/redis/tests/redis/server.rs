@@ -12,6 +12,7 @@ use gateway_fixtures::redis::{
 };
 use gateway_fixtures::{GatewayConfig, granted, in_time, until};
 use gateway_redis::{check, install, uninstall};
+use lockd_testbed::redis::start_with_files;
 
 /// Repeats a command until it gets the wanted reply.
 #[track_caller]
@@ -267,7 +268,7 @@ async fn installing_leaves_an_administrator() {
     let install = async |admin| install::install(&bed.redis(), Some(admin)).await;
     let refused = install("redis://127.0.0.1").await;
     assert!(
-        matches!(&refused, Err(InstallError::Missing(text)) if text.starts_with("\"default\" is")),
+        matches!(&refused, Err(InstallError::Missing(text)) if text.contains("the only user")),
         "{refused:?}"
     );
     let mut anybody = Client::connect(bed.direct()).await;
@@ -283,7 +284,7 @@ async fn installing_leaves_an_administrator() {
     ] {
         let left_to_do = install(admin).await.unwrap();
         let remedy = left_to_do[0].remedy.as_deref().unwrap();
-        assert!(remedy.contains("a configuration file"), "{left_to_do:?}");
+        assert!(remedy.contains("ACL SAVE"), "{left_to_do:?}");
     }
     // `install` accepts an unencoded password in the administrator's URL, even if it looks like a
     // percent escape.
@@ -312,7 +313,8 @@ async fn access(root: &mut Client) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn uninstalling_gives_everything_back() {
     let mut bed = RedisBed::new().await;
-    *bed.own_server() = lockd_testbed::redis::start(&[]).unwrap();
+    let with_file = start_with_files(&["--aclfile", "users.acl"], &[("users.acl", "")]);
+    *bed.own_server() = with_file.unwrap();
     let mut root = Client::connect(bed.direct()).await;
     for user in [
         &["root", "on", ">root", "~*", "&*", "+@all"][..],

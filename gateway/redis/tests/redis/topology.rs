@@ -203,11 +203,18 @@ async fn install_check_and_uninstall_cover_every_node() {
     let file = settings.write(&one.dir);
     let install_at = |server: &str| {
         let admin = format!("redis://root:root@{server}");
-        run_gateway(&["install", "--admin", &admin], &file)
+        run_gateway(&["install", "--users-unsaved", "--admin", &admin], &file)
     };
     let other = RedisBed::bare(&[]);
     let (code, said) = install_at(&other.server.address());
     assert!(code != Some(0) && said.contains("another host"), "{said}");
+    for bed in [&one, &two] {
+        let (code, said) = install_at(&two.server.address());
+        let is_named = said.contains(&bed.server.address()) && said.contains("\"default\"");
+        assert!(code == Some(1) && is_named, "{said}");
+        let disable = ["ACL", "SETUSER", "default", "off"];
+        assert_eq!(bed.root().await.ask(&disable).await, "+OK");
+    }
     assert_eq!(install_at(&two.server.address()).0, Some(0));
     assert_eq!(run_gateway(&["check"], &file).0, Some(0));
 

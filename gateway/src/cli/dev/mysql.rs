@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use gateway_core::config::UpstreamTls;
 use gateway_mysql::administrator::account;
 use gateway_mysql::config::{MysqlConfig, MysqlUrl};
-use gateway_mysql::{connection, install, survey};
+use gateway_mysql::{connection, install, replicas};
 use lockd_protocol::types::Token;
 use mysql_async::prelude::{FromRow, Queryable as _};
 use mysql_async::{Conn, OptsBuilder, Row};
@@ -18,7 +18,7 @@ use super::origin::{Existing, Origin};
 use crate::cli::{CONFIG, Failure, output, report, runtime};
 
 /// The gateway's own account.
-pub(super) const ACCOUNT: &str = "fence_dev";
+pub(super) const ACCOUNT: &str = replicas::TRIAL_ACCOUNT;
 
 /// Finds out whether the schema `fence` is no trial's, and whether it guards a table. A trial's
 /// fence serves no account but [`ACCOUNT`], and none at all if its installation failed. The server
@@ -85,7 +85,7 @@ pub(super) fn install(
         return Err(origin.refuse_to_replace("the server", has_guards));
     }
     let runtime = runtime()?;
-    let notes = runtime.block_on(survey::before_install(own, url))?;
+    let notes = runtime.block_on(replicas::before_install(own, url, true))?;
     report::lines(&notes).into_iter().for_each(output::warn);
     runtime.block_on(install::install(own, url))?;
     let tables = match own.guards.is_empty() {

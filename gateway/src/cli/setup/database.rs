@@ -18,7 +18,8 @@ use gateway_postgres::wire::upstream::NO_TLS_ADVICE;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{FURTHER_DATABASE, SECOND_WAY, unusable};
-use crate::cli::{CHECK_FAILED, Failure, runtime};
+use crate::cli::install::Prepared;
+use crate::cli::{CHECK_FAILED, Failure, report, runtime};
 use crate::kinds::AnySection;
 
 /// The characters of a database's or user's name that a URL encodes.
@@ -148,12 +149,22 @@ impl<'a> Database<'a> {
         }
     }
 
-    /// Returns the installation's effects on replicas, backups and schema tools.
-    pub(super) fn side_effects(&self) -> Result<Vec<Finding>, Failure> {
+    /// Returns the installation's effects on replicas, backups and schema tools. Fails if a first
+    /// installation needs a confirmation for them.
+    pub(super) fn side_effects(&self, prepared: Prepared) -> Result<Vec<Finding>, Failure> {
         let admin = Some(self.admin);
         match self.server {
-            Server::Postgres(it) => self.call(postgres::check::before_install(it, admin)),
-            Server::Mysql(it) => self.call(mysql::survey::before_install(it, admin)),
+            Server::Postgres(it) => {
+                let notes = self.call(postgres::check::before_install(it, admin))?;
+                let options = prepared.for_postgres();
+                let spared = self.call(postgres::survey::spare_neighbours(it, self.admin, options));
+                spared.inspect_err(|_| report::print_findings(&notes))?;
+                Ok(notes)
+            }
+            Server::Mysql(it) => {
+                let are_prepared = prepared.replicas_prepared;
+                self.call(mysql::replicas::before_install(it, admin, are_prepared))
+            }
         }
     }
 
@@ -178,14 +189,6 @@ impl<'a> Database<'a> {
         let remedy = "raise the server's max_connections, or lower `admin_connections` in each \
                       gateway.toml";
         Ok((limit < need).then(|| Finding::note(what, Some(remedy.into()))))
-    }
-
-    /// Fails as the installation would for a backup, but before any file is written.
-    pub(super) fn require_working_backups(&self) -> Result<(), Failure> {
-        match self.server {
-            Server::Postgres(it) => self.call(postgres::survey::spare_backups(it, self.admin)),
-            Server::Mysql(_) => Ok(()),
-        }
     }
 
     /// Runs `gateway install`. Drops its findings, which the check repeats.

@@ -111,7 +111,7 @@ struct Team {
     server: Server,
     own: Host,
     hosts: Vec<Host>,
-    /// The page's command, for this test's database.
+    /// The page's command for this test's database, with the flag that its first run asks for.
     command: String,
 }
 
@@ -150,7 +150,7 @@ impl Team {
         let [command] = documented("## Set up the machines", "sh");
         let address = format!("10.0.1.1:{}", server.port());
         Team {
-            command: command.trim_end().replace("db.example.com", &address),
+            command: command.trim_end().replace("db.example.com", &address) + " --backups-prepared",
             site,
             server,
             own,

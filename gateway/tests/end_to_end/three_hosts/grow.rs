@@ -5,7 +5,7 @@
 use std::fs;
 
 use gateway_fixtures::Database;
-use gateway_fixtures::production::{Site, cron_command, printed, retry, with_backups_prepared};
+use gateway_fixtures::production::{Site, as_prepared, cron_command, printed, retry};
 use lockd_testbed::Server;
 use lockd_testbed::manual::blocks;
 
@@ -95,7 +95,7 @@ impl Reader {
         let before = verify(&self.hosts[0], &self.url);
         let old = std::mem::replace(&mut self.server, new);
         for step in self.commands::<2>("## A moved database") {
-            self.on_each(&with_backups_prepared(&step));
+            self.on_each(&as_prepared(&step));
         }
         let after = verify(&self.hosts[0], &self.url);
         assert_ne!(after, before);
@@ -119,7 +119,7 @@ impl Reader {
         // The second round is a refresh, at which the machine already has a gateway.
         for round in ["first", "second"] {
             host.run("root", "systemctl stop lockd-gateway");
-            host.run("root", &with_backups_prepared(&steps.concat()));
+            host.run("root", &as_prepared(&steps.concat()));
             verify(&host, &self.url);
             let job = cron_command().replacen("nightly", round, 1);
             self.assert_writes(copy, &host, "jobs", &job);
@@ -145,7 +145,7 @@ impl Reader {
         let query = self.url.split_once("/shop").unwrap().1;
         for host in &self.hosts {
             let first = units(host, "lockd-gateway.service");
-            host.run("root", &with_backups_prepared(&setup));
+            host.run("root", &as_prepared(&setup));
             host.run("jobs", &check.replace("?sslmode=disable", query));
             assert_eq!(units(host, "lockd-gateway.service"), first);
         }

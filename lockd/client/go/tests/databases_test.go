@@ -137,7 +137,8 @@ func startGateway(upstream, admin string) (port string) {
 	text := fmt.Sprintf("listen = '127.0.0.1:0'\n%s\n[cell]\nclient_config = %q\n",
 		upstream, sharedCell().config("gateway"))
 	check(os.WriteFile(file, []byte(text), 0o600))
-	run(command("gateway", "install", "--backups-prepared", "--config", file, "--admin", admin))
+	run(command("gateway", "install", "--backups-prepared", "--users-unsaved",
+		"--config", file, "--admin", admin))
 	serve := start(command("gateway", "serve", "--config", file), syscall.SIGKILL)
 	return serve.await(`listening on 127\.0\.0\.1:(\d+)\s`)
 }

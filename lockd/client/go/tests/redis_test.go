@@ -22,6 +22,7 @@ var redisServer = sync.OnceValue(func() *database {
 		"--dir", directory())
 	start(serve, syscall.SIGKILL).await("Ready to accept")
 	run(command("redis-cli", "-p", port, "ACL", "SETUSER", "boss", "on", ">secret", "~*", "&*", "+@all"))
+	run(command("redis-cli", "-p", port, "ACL", "SETUSER", "default", "off"))
 	upstream := fmt.Sprintf(`[redis]
 host = '127.0.0.1'
 port = %s

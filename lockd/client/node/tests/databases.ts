@@ -150,7 +150,8 @@ async function gateway(directory: string, upstream: string, admin: string): Prom
   const file = `${directory}/gateway.toml`;
   const identity = `[cell]\nclient_config = "${cell}/gateway/client.toml"\n`;
   writeFileSync(file, `listen = "127.0.0.1:0"\n${upstream}\n${identity}`);
-  const install = ['install', '--backups-prepared', `--config=${file}`, '--admin', admin];
+  const confirmations = ['--backups-prepared', '--users-unsaved'];
+  const install = ['install', ...confirmations, `--config=${file}`, '--admin', admin];
   await run(program('gateway'), install);
   const listening = /listening on 127\.0\.0\.1:(\d+)/;
   const { said } = await start([program('gateway'), 'serve', `--config=${file}`], listening);

@@ -198,7 +198,8 @@ def _gateway(cell: Path, directory: Path, upstream: str, admin: str) -> Iterator
     config = f"--config={directory}/gateway.toml"
     identity = f'[cell]\nclient_config = "{cell}/gateway/client.toml"\n'
     (directory / "gateway.toml").write_text(f'listen = "127.0.0.1:0"\n{upstream}\n{identity}')
-    install = [program("gateway"), "install", "--backups-prepared", config, "--admin", admin]
+    confirmations = ["--backups-prepared", "--users-unsaved"]
+    install = [program("gateway"), "install", *confirmations, config, "--admin", admin]
     subprocess.run(install, check=True, capture_output=True)
     with _running([program("gateway"), "serve", config], "listening on", directory) as said:
         yield int(said.partition("listening on 127.0.0.1:")[2].split()[0])

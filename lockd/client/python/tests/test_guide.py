@@ -192,7 +192,10 @@ def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Pat
     guide, cleaning = tutorial(on_mariadb=False)
     guide += python_section("With SQLAlchemy")
     guide += DJANGO_PROJECT + python_section("With Django") + DJANGO_DRILL
-    guide += cleaning + (DOCS / "gateway/strict.md").read_text() + DROP_THE_EXAMPLE
+    strict = (DOCS / "gateway/strict.md").read_text()
+    # The page's first installation must fail.
+    strict = strict.replace('"$ADMIN_URL"\n', '"$ADMIN_URL" && exit 1\n', 1)
+    guide += cleaning + strict + DROP_THE_EXAMPLE
     with empty_postgres() as (programs, port):
         follow(guide.replace("127.0.0.1:5432", f"127.0.0.1:{port}"), tmp_path, programs)
         with psycopg.connect(host="127.0.0.1", port=port, user="postgres") as server:

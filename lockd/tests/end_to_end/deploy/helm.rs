@@ -134,9 +134,13 @@ fn documented_values_set_memory_and_merge_the_quota_into_the_secret() {
 
 #[test]
 #[ignore = "needs helm on the PATH"]
-fn the_installation_confirms_backups_only_with_its_value() {
+fn the_installation_confirms_backups_and_replicas_only_with_their_values() {
     let dir = tempfile::tempdir().unwrap();
-    for (more, expected) in [("", false), (",gateway.backupsPrepared=true", true)] {
+    for (more, expected) in [
+        ("", "$(ADMIN_URL)"),
+        (",gateway.backupsPrepared=true", "--backups-prepared"),
+        (",gateway.replicasPrepared=true", "--replicas-prepared"),
+    ] {
         let render = format!(
             "helm template $DEPLOY/helm/lockd --show-only templates/install.yaml \
              --set gateway.adminSecretName=admin{more}"
@@ -144,7 +148,7 @@ fn the_installation_confirms_backups_only_with_its_value() {
         let objects = YamlLoader::load_from_str(&succeed(dir.path(), &render).out).unwrap();
         let command = &objects[0]["spec"]["template"]["spec"]["containers"][0]["command"];
         let last = command.as_vec().unwrap().last().unwrap().as_str();
-        assert_eq!(last == Some("--backups-prepared"), expected);
+        assert_eq!(last, Some(expected));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Finds the roles whose backups the fence affects: `pg_dump` either fails on the fence's tables,
-//! or can read the passes in them.
+//! The notes on backups: tools must leave out the fence's schemas, and some roles can read the
+//! passes in them.
 
 use gateway_core::net::upstream::InstallError;
 use gateway_core::telemetry::findings::Finding;
@@ -8,7 +8,18 @@ use super::{Checked, Outcome};
 use crate::config::PostgresConfig;
 use crate::fence::admin::get;
 use crate::install::administrator;
-use crate::setup::backups::READERS;
+
+/// Lists the ordinary logins that can read the passes, except for the role `$1`. With `$2`, it also
+/// answers for a fence that is yet to be installed.
+const READERS: &str = "
+    select string_agg(quote_ident(r.rolname), ', ' order by r.rolname)
+      from pg_roles r left join pg_class c
+        on c.relnamespace = to_regnamespace('fence') and c.relname = 'epoch'
+     where (c.oid is not null or $2) and r.rolcanlogin and not r.rolsuper and r.rolname <> $1
+       and has_database_privilege(r.oid, current_database(), 'connect')
+       and coalesce(has_table_privilege(r.oid, c.oid, 'select'),
+             pg_has_role(r.oid, to_regrole('pg_read_all_data'), 'usage'))
+    having count(*) > 0";
 
 /// Returns the notes on backups and schema tools that precede an installation. Only a failed login
 /// is an error.
@@ -21,7 +32,7 @@ pub async fn before_install(
     let exempt = admin_url.map_or("", |_| &config.user);
     if let Err(error) = checked.readers(exempt, true).await {
         checked.note(
-            format!("cannot list the roles whose pg_dump will fail: {error}"),
+            format!("cannot list the roles that could read the fence's passes: {error}"),
             None,
         );
     }
@@ -43,22 +54,12 @@ impl Checked {
 
     async fn readers(&mut self, gateway_role: &str, is_planned: bool) -> Outcome<()> {
         for row in &self.rows(READERS, &[&gateway_role, &is_planned]).await? {
-            let (what, remedy) = match get(row, 0)? {
-                true => (
-                    "these roles can read the fence's passes (secret values that stand for \
-                     tickets), and so could write without a lock, as if they were a current \
-                     holder",
-                    "let no application log in as one of them, and add --exclude-schema=fence \
-                     --exclude-schema=fence_api to their pg_dump",
-                ),
-                false => (
-                    "pg_dump of the whole database fails for these roles, which can read every \
-                     table except the fence's",
-                    "if one of them makes backups, add --exclude-schema=fence \
-                     --exclude-schema=fence_api to its pg_dump",
-                ),
-            };
-            let roles: &str = get(row, 1)?;
+            let what = "these roles can read the fence's passes (secret values that stand for \
+                        tickets), and so could write without a lock, as if they were a current \
+                        holder";
+            let remedy = "let no application log in as one of them, and add \
+                          --exclude-schema=fence --exclude-schema=fence_api to their pg_dump";
+            let roles: &str = get(row, 0)?;
             self.note(format!("{what}: {roles}"), Some(remedy.to_owned()));
         }
         Ok(())

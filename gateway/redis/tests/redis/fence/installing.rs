@@ -16,10 +16,8 @@ pub(super) async fn assert_refused(bed: &RedisBed, settings: &GatewayConfig, wor
     let before = root.ask(&["ACL", "LIST"]).await;
     let error = install(&bed.redis_of(settings), ROOT).await.unwrap_err();
     let error = error.to_string();
-    assert!(
-        error.contains(words) && error.contains("nothing was changed"),
-        "{error}"
-    );
+    let is_unchanged = error.to_lowercase().contains("nothing was changed");
+    assert!(error.contains(words) && is_unchanged, "{error}");
     assert_eq!(root.ask(&["ACL", "LIST"]).await, before);
 }
 
