@@ -5,7 +5,7 @@ import { EventEmitter } from 'node:events';
 import { Readable, type ReadableOptions } from 'node:stream';
 import { DefiniteError, InvalidArgument } from '../errors.js';
 import type { Emitter } from '../watch.js';
-import { captured, capturedStatement } from './captured.js';
+import type { Reader } from './parameters.js';
 import type { Run } from './session.js';
 import { type Around, type Method, overriding } from './views.js';
 
@@ -13,6 +13,8 @@ import { type Around, type Method, overriding } from './views.js';
 export interface MysqlCore extends Emitter {
   config: { queryFormat?: unknown };
   query: Method;
+  format(sql: unknown, values: unknown, namedPlaceholders?: unknown): string;
+  escape(value: string): string;
   prepare(options: unknown, done: (error: unknown, statement?: object) => void): unknown;
   promise(...values: unknown[]): object;
   pause(): void;
@@ -103,6 +105,7 @@ export function call(method: Method, values: unknown[]): Promise<unknown[]> {
 export function gated(
   method: Method,
   run: Run,
+  read: Reader,
   withoutCallback: (values: unknown[]) => unknown,
 ): Method {
   return (...values) => {
@@ -111,12 +114,10 @@ export function gated(
       return withoutCallback(values);
     }
     const [text, done] = [textOf(values[0]), values[at] as Method];
-    const copies = values
-      .slice(0, at)
-      .map((it, n) => (n === 0 && text ? capturedStatement(it) : captured(it)));
+    const own = read(values.slice(0, at));
     // Stands in for mysql2's command, which does not exist until the statement is sent.
     const command = Object.assign(new EventEmitter(), { sql: text });
-    run(text, () => call(method, copies))
+    run(text, () => call(method, own()))
       .then((it) => done(null, ...it), done)
       .finally(() => command.emit('end'));
     return command;
@@ -138,12 +139,12 @@ export function refuseEvents(): never {
  * Returns a stand-in for mysql2's command, which does not exist until the statement is sent. Without
  * `core`, `run` must refuse the statement.
  */
-export function stream(given: unknown[], run: Run, core?: MysqlCore): EventEmitter {
-  const [sql, values] = given;
+export function stream(given: unknown[], run: Run, read: Reader, core?: MysqlCore): EventEmitter {
+  const [sql] = given;
   if (sql instanceof EventEmitter) {
     refuseEvents();
   }
-  const copies = [capturedStatement(sql), captured(values)];
+  const own = read(given);
   const command: EventEmitter & { sql: string } = Object.assign(new EventEmitter(), {
     sql: textOf(sql),
     stream: (options?: ReadableOptions) => rowsOf(command, options, core),
@@ -155,7 +156,7 @@ export function stream(given: unknown[], run: Run, core?: MysqlCore): EventEmitt
         core?.off('error', finish);
         return error === undefined ? resolve() : reject(error);
       };
-      const sent = core?.query(...copies) as EventEmitter;
+      const sent = core?.query(...own()) as EventEmitter;
       core?.on('error', finish);
       for (const event of ['fields', 'result']) {
         sent.on(event, (...results) => command.emit(event, ...results));

@@ -20,6 +20,7 @@ import {
   textOf,
   viewOf,
 } from './mysql-calls.js';
+import { executeReader, queryReader, unread, valuesReader } from './parameters.js';
 import { refusalOfBegin, refusalOfContext, refusalOfStream, unsupported } from './refusing.js';
 import { type Run, Session, type Wire } from './session.js';
 import { addedMethods, type Method, memoized, moduleWith, overriding } from './views.js';
@@ -93,8 +94,8 @@ function viewOfPool(pool: Pool, isStrict: boolean): Pool {
     // A pool's own `query` has no transaction.
     const refuse: Run = (text) =>
       Promise.reject(refusalOfContext(new Script(text, true), isStrict) ?? refusalOfStream());
-    const streamed = (values: unknown[]) => stream(values, refuse);
-    const checked = gated(send, run, name === 'query' ? streamed : refuseEvents);
+    const streamed = (values: unknown[]) => stream(values, refuse, unread);
+    const checked = gated(send, run, unread, name === 'query' ? streamed : refuseEvents);
     return (...values) =>
       isOrdinaryWork(isStrict) ? callDriver(method.bind(pool), values) : checked(...values);
   };
@@ -122,16 +123,22 @@ function sendOnPool(pool: Pool, name: 'query' | 'execute', values: unknown[]): v
     if (failure) {
       return done(failure);
     }
-    return connection[name](...values, (error: { errno: number } | null, ...result: unknown[]) => {
-      connection[READ_ONLY.includes(error?.errno ?? 0) ? 'destroy' : 'release']?.();
+    const finish = (error: unknown, ...result: unknown[]) => {
+      connection[READ_ONLY.includes(Object(error).errno) ? 'destroy' : 'release']?.();
       done(error, ...result);
-    });
+    };
+    try {
+      return connection[name](...values, finish);
+    } catch (error) {
+      // The driver has refused a parameter.
+      return finish(error);
+    }
   });
 }
 
 const connectionOf = memoized((core: Core, isStrict): Core => {
   const query = core.query.bind(core);
-  const session = Session.of(wireOf(core, query));
+  const [session, readQuery] = [Session.of(wireOf(core, query)), queryReader(core)];
   const through =
     (method: Method, fixedText?: string): Method =>
     (...values) => {
@@ -142,8 +149,10 @@ const connectionOf = memoized((core: Core, isStrict): Core => {
       const isStream = !values.some((it) => typeof it === 'function');
       const run: Run = (_, send) =>
         session.run(text, send, { values: values[1], isStrict, isStream });
-      const streamed = () => (method === query ? stream(values, run, core) : refuseEvents());
-      return gated(method, run, streamed)(...values);
+      const readOther = fixedText === undefined ? executeReader : valuesReader;
+      const read = method === query ? readQuery : readOther;
+      const streamed = () => (method === query ? stream(values, run, read, core) : refuseEvents());
+      return gated(method, run, read, streamed)(...values);
     };
   const plain =
     (method: Method): Method =>

@@ -2,7 +2,7 @@
 
 import { PRESENT_IN_POSTGRES, postgresAccepted } from '../presenting.js';
 import type { Emitter } from '../watch.js';
-import { captured, capturedStatement } from './captured.js';
+import type { Reader } from './parameters.js';
 import { unsupported } from './refusing.js';
 import type { Report, Run } from './session.js';
 import type { Method } from './views.js';
@@ -41,16 +41,15 @@ export function inspectPg(client: PgClient, result: unknown): Report {
 }
 
 /** Returns pg's `query`, for texts and their options, with each statement passing through `run`. */
-export function gated(query: Method, run: Run): Method {
+export function gated(query: Method, run: Run, read: Reader): Method {
   return (given, ...rest) => {
     const config = (typeof given === 'string' ? { text: given } : given) as Config | null;
     if (config == null) {
       return query(given, ...rest);
     }
     const callback = [...rest, config.callback].find((it) => typeof it === 'function');
-    const values = typeof rest[0] === 'function' ? undefined : captured(rest[0]);
-    const own = capturedStatement(given);
-    const sent = run(config.text ?? '', () => query(own, values) as Promise<unknown>);
+    const own = read([given, typeof rest[0] === 'function' ? undefined : rest[0]]);
+    const sent = run(config.text ?? '', () => query(...own()) as Promise<unknown>);
     if (callback === undefined) {
       return sent;
     }

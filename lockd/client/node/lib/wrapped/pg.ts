@@ -5,11 +5,11 @@ import { callDriver, isOrdinaryWork, lackOfLock, withCallersLocks } from '../con
 import { InvalidArgument } from '../errors.js';
 import { isRefusal } from '../refusals.js';
 import { Script } from '../script.js';
-import { captured, capturedStatement } from './captured.js';
+import { optionsOf, pgReader } from './parameters.js';
 import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from './pg-calls.js';
 import { isSubmittable, submit, textOf } from './pg-streams.js';
 import { refusalOfBegin, refusalOfContext, refusalOfStream } from './refusing.js';
-import { Session, type Wire } from './session.js';
+import { type Run, Session, type Wire } from './session.js';
 import { addedMethods, construct, type Method, memoized, moduleWith, overriding } from './views.js';
 
 type Client = PgClient & EventEmitter & { connect: Method };
@@ -72,10 +72,9 @@ export const pgPool = memoized((pool: Pool, isStrict): Pool => {
     if (refusal !== undefined) {
       throw refusal;
     }
-    const copies = [capturedStatement(given), captured(values)];
     const client = await connect();
     return await new Promise((resolve, reject) => {
-      (client.query as Method)(...copies, (error: unknown, result: unknown) => {
+      (client.query as Method)(optionsOf(given), values, (error: unknown, result: unknown) => {
         client.release?.(error);
         return error ? reject(error) : resolve(result);
       });
@@ -95,7 +94,7 @@ export const pgPool = memoized((pool: Pool, isStrict): Pool => {
 
 const pgClient = memoized((client: Client, isStrict): Client => {
   const send = client.query.bind(client) as Method;
-  const session = Session.of(wireOf(client));
+  const [session, read] = [Session.of(wireOf(client)), pgReader(client)];
   const members = {
     ...listening(client, () => view),
     query(given: unknown, ...rest: unknown[]) {
@@ -107,7 +106,8 @@ const pgClient = memoized((client: Client, isStrict): Client => {
       }
       const values = Array.isArray(rest[0]) ? rest[0] : Object(given).values;
       const options = { values, isStrict };
-      return gated(send, (text, sending) => session.run(text, sending, options))(given, ...rest);
+      const run: Run = (text, sending) => session.run(text, sending, options);
+      return gated(send, run, read)(given, ...rest);
     },
     connect(...values: unknown[]) {
       const shown = (result: unknown) => (result === client ? view : result);
