@@ -12,6 +12,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 import java.util.concurrent.SynchronousQueue;
@@ -144,9 +145,24 @@ final class Engine {
   <T> T apply(LongFunction<T> action) {
     if (Thread.holdsLock(this)) {
       return enter(action, false);
+    } else if (Thread.currentThread().isVirtual()) {
+      return applyOnPlatformThread(action);
     }
     synchronized (turnstile) {
       return enter(action, true);
+    }
+  }
+
+  /** The renewals would queue behind a virtual thread that gets the monitor, but no carrier. */
+  private <T> T applyOnPlatformThread(LongFunction<T> action) {
+    try {
+      return CompletableFuture.supplyAsync(() -> apply(action), threads).join();
+    } catch (CompletionException e) {
+      if (e.getCause() instanceof Error error) {
+        throw error;
+      }
+      // The caller's stack shows the place of the failed call.
+      throw (RuntimeException) e.getCause().fillInStackTrace();
     }
   }
 

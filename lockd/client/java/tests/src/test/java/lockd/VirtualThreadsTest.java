@@ -66,6 +66,14 @@ class VirtualThreadsTest {
   }
 
   @Test
+  void virtualThreadNeverQueuesForTheMonitorOfTheRenewals() throws Exception {
+    Callable<Boolean> ask = () -> client.engine.apply(_ -> Thread.currentThread().isVirtual());
+    assertEquals(false, threads.submit(ask).get());
+    client.close();
+    threads.submit(() -> assertThrows(LockdException.class, client.exclusive("a")::acquire)).get();
+  }
+
+  @Test
   void threadThatAHolderStartsHasTheLockOnlyIfItIsLent() throws Exception {
     Callable<Void> write =
         () -> {
