@@ -59,6 +59,7 @@ final class Acquisition {
   }
 
   private Optional<Guard> acquire() {
+    Jpa.requireNoEntities(wants);
     // Guards that have left this thread must not count as its own in the search for deadlocks.
     thread.active();
     // This thread's open transaction may still hold the lock after the lock's guard was closed.

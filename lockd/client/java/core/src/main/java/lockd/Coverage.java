@@ -13,6 +13,7 @@ import java.util.WeakHashMap;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
+import javax.sql.DataSource;
 
 /**
  * Decides which work a data source accepts: the caller needs a context, the gateway must fence
@@ -38,6 +39,10 @@ final class Coverage {
         "this text cannot run in a transaction, which its tickets need. If it has several"
             + " statements, send them separately after setAutoCommit(false). Otherwise "
             + SqlErrors.USE_A_LOGIN),
+    MANAGED(
+        "a transaction manager, such as Spring's or that of JTA, ends this transaction below the"
+            + " wrapper, where lockd cannot fence it: wrap the data source that the manager itself"
+            + " uses"),
     STREAMED(
         "a streamed read has no tickets in auto-commit mode: call setAutoCommit(false) first, set"
             + " the fetch size to 0, or "
@@ -81,6 +86,7 @@ final class Coverage {
           new int[] {8, 0});
 
   final Lockd client;
+  final DataSource pool;
 
   /** False for the data source of {@link FencedDataSource#forTestsWithoutGateway}. */
   final boolean hasGateway;
@@ -92,8 +98,9 @@ final class Coverage {
   private final Set<Connection> checked =
       Collections.synchronizedSet(Collections.newSetFromMap(new WeakHashMap<>()));
 
-  Coverage(Lockd client, boolean hasGateway, boolean isStrict) {
+  Coverage(Lockd client, DataSource pool, boolean hasGateway, boolean isStrict) {
     this.client = client;
+    this.pool = pool;
     this.hasGateway = hasGateway;
     this.isStrict = isStrict;
   }

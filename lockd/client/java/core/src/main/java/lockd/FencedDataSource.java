@@ -28,7 +28,8 @@ import javax.sql.DataSource;
  * <p>A statement, even a read, runs only in a lock's block or in {@link
  * Lockd#withoutLocks(Lockd.Work)}. Any other fails with SQLSTATE 55000 and the word {@code NoLock},
  * and the client logs the first such refusal. A transaction that a lock has joined stays usable.
- * Commits, rollbacks, {@code isValid} and the driver's metadata need no block.
+ * Commits, rollbacks, {@code isValid}, a bare {@code SELECT 1} and the driver's metadata need no
+ * block.
  *
  * <p>Work in {@code withoutLocks} presents nothing, and needs no cell. Its writes are not fenced,
  * and only a guard rule refuses them. The same holds for a thread that has only shared locks.
@@ -40,6 +41,8 @@ import javax.sql.DataSource;
  * <p>Under a lock, a connection differs from the driver's in these ways:
  *
  * <ul>
+ *   <li>Closing it in a fenced transaction ends the physical connection, unless that transaction
+ *       began through this wrapper and has only read. So commit or roll back first.
  *   <li>After an auto-commit statement, {@code ROW_COUNT()} describes the commit, so use the update
  *       count.
  *   <li>After {@code setReadOnly(true)}, a write fails with 25006, although pgjdbc by default
@@ -59,7 +62,7 @@ public final class FencedDataSource implements DataSource, Closeable {
   private final Coverage coverage;
 
   FencedDataSource(Lockd client, DataSource pool, boolean hasGateway, boolean isStrict) {
-    this.coverage = new Coverage(client, hasGateway, isStrict);
+    this.coverage = new Coverage(client, pool, hasGateway, isStrict);
     this.client = client;
     this.pool = pool;
   }

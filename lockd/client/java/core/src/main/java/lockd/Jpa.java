@@ -55,13 +55,54 @@ final class Jpa {
     }
   }
 
+  /**
+   * Refuses an acquisition outside a transaction while the thread's persistence context has
+   * entities, which would hide the previous holder's writes. Clearing it would drop later changes.
+   */
+  static void requireNoEntities(Wants wants) {
+    if (HOLDER != null
+        && !(Boolean) ask("isActualTransactionActive")
+        && boundHolders().stream().anyMatch(Jpa::hasEntities)) {
+      throw new IllegalStateException(
+          "cannot acquire lock "
+              + wants
+              + ": this thread's EntityManager already has entities, which may lack the previous"
+              + " holder's changes. Set spring.jpa.open-in-view=false, or take the lock before the"
+              + " first query");
+    }
+  }
+
+  private static boolean hasEntities(Object holder) {
+    try {
+      Object session = sessionOf(holder);
+      if (SESSION == null || !SESSION.isInstance(session)) {
+        return false;
+      }
+      Method getter = SESSION.getMethod("getStatistics");
+      return (Integer)
+              getter.getReturnType().getMethod("getEntityCount").invoke(getter.invoke(session))
+          > 0;
+    } catch (ReflectiveOperationException _) {
+      // A closed session has no entities.
+      return false;
+    }
+  }
+
+  private static Object sessionOf(Object holder) throws ReflectiveOperationException {
+    Method getter = HOLDER.getMethod("getEntityManager");
+    return getter.getReturnType().getMethod("getDelegate").invoke(getter.invoke(holder));
+  }
+
   /** Returns the persistence contexts of Spring's current transaction. */
   private static List<?> entityManagerHolders() {
-    if (HOLDER == null
-        || !(Boolean) ask("isActualTransactionActive")
-        || !(Boolean) ask("isSynchronizationActive")) {
-      return List.of();
-    }
+    boolean isInTransaction =
+        HOLDER != null
+            && (Boolean) ask("isActualTransactionActive")
+            && (Boolean) ask("isSynchronizationActive");
+    return isInTransaction ? boundHolders() : List.of();
+  }
+
+  private static List<?> boundHolders() {
     return ((Map<?, ?>) ask("getResourceMap"))
         .values().stream().filter(HOLDER::isInstance).toList();
   }
@@ -69,9 +110,7 @@ final class Jpa {
   /** Asks Hibernate for unflushed changes. JPA has no such method, so other providers get true. */
   private static boolean mayHaveChanges(Object holder) {
     try {
-      Method getter = HOLDER.getMethod("getEntityManager");
-      Object session =
-          getter.getReturnType().getMethod("getDelegate").invoke(getter.invoke(holder));
+      Object session = sessionOf(holder);
       return SESSION == null
           || !SESSION.isInstance(session)
           || (Boolean) SESSION.getMethod("isDirty").invoke(session);
@@ -93,7 +132,7 @@ final class Jpa {
     }
   }
 
-  private static Class<?> find(String name) {
+  static Class<?> find(String name) {
     try {
       return Class.forName(name);
     } catch (ClassNotFoundException | NoClassDefFoundError _) {

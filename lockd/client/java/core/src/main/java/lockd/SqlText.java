@@ -80,6 +80,8 @@ final class SqlText {
       Pattern.compile(
           "create (?:or replace )?(?:definer .*?)?(?:procedure|function|trigger|event) ");
 
+  private static final Pattern HEALTH_CHECK = Pattern.compile("(?i)\\s*select\\s+1\\s*(?:;\\s*)?");
+
   private static final List<String> CHANGES = List.of("insert", "update", "delete", "merge");
 
   /** The keywords and functions before a parenthesis that show a query to be free of writes. */
@@ -173,9 +175,12 @@ final class SqlText {
         .anyMatch(part -> part.kind == Kind.END || part.kind == Kind.ROLLBACK_TO);
   }
 
-  /** Returns false if the text only sets up, ends or rolls back a transaction. */
+  /** Returns false for a health check, and a text that only sets up or ends a transaction. */
   boolean needsContext() {
-    return !isOnly(Kind.END) && !isOnly(Kind.ROLLBACK_TO) && !isOnly(Kind.SETTINGS);
+    return !isOnly(Kind.END)
+        && !isOnly(Kind.ROLLBACK_TO)
+        && !isOnly(Kind.SETTINGS)
+        && !HEALTH_CHECK.matcher(text).matches();
   }
 
   /** Returns whether the text may commit in a way that its success or failure does not show. */

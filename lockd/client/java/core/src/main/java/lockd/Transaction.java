@@ -94,6 +94,10 @@ final class Transaction {
     return hasPresented;
   }
 
+  boolean mayHaveWritten() {
+    return hasWritten;
+  }
+
   boolean wasRolledBack() {
     return rollback != null;
   }

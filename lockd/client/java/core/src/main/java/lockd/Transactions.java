@@ -16,6 +16,11 @@ import java.util.concurrent.locks.ReentrantLock;
 final class Transactions {
   private static final int VALIDATION_TIMEOUT_S = 5;
 
+  private static final String CLOSED_UNFINISHED =
+      "a connection was closed in a fenced transaction, so lockd has ended its session, and the"
+          + " server rolls back. Commit or roll back before you close it. If a transaction manager"
+          + " commits later, wrap the data source that the manager itself uses";
+
   /** A call of the driver. */
   interface Action {
     Object run() throws SQLException;
@@ -37,6 +42,10 @@ final class Transactions {
 
   private Dialect dialect;
   private boolean isBegunBySql;
+
+  /** Whether this wrapper has seen the end of a transaction, or auto-commit being switched off. */
+  private boolean seesBoundaries;
+
   private boolean isDiscarded;
   private boolean isUnwrapped;
   private boolean isReturned;
@@ -164,6 +173,7 @@ final class Transactions {
 
   Object commit() throws SQLException {
     return exclusively(() -> {
+      seesBoundaries = true;
       try {
         if (mayHaveUnseenWrites()) {
           // The driver's object may have written. Tickets also fence the statements before
@@ -195,6 +205,7 @@ final class Transactions {
 
   Object rollback(Action action) throws SQLException {
     return exclusively(() -> {
+      seesBoundaries = true;
       if (open.isFenced()) {
         return rollbackFenced();
       }
@@ -233,6 +244,7 @@ final class Transactions {
       if (isOn && (open.isFenced() || mayHaveUnseenWrites())) {
         commit();
       }
+      seesBoundaries |= connection.getAutoCommit();
       connection.setAutoCommit(isOn);
       if (isOn) {
         forget();
@@ -312,7 +324,7 @@ final class Transactions {
     return exclusively(() -> {
       try (connection) {
         try {
-          return open.isFenced() ? rollbackFenced() : null;
+          return open.isFenced() ? endUnfinished() : null;
         } finally {
           retireIfNecessary();
         }
@@ -326,6 +338,21 @@ final class Transactions {
         forget();
       }
     });
+  }
+
+  /**
+   * Ends the fenced transaction of a connection that is being closed. A manager below the wrapper
+   * may still commit, and would not notice a rollback.
+   */
+  private Object endUnfinished() throws SQLException {
+    boolean mayLoseWork = !seesBoundaries || open.mayHaveWritten();
+    if (mayLoseWork && !isDiscarded && !open.hasLostLock()) {
+      Engine.LOG.log(System.Logger.Level.WARNING, CLOSED_UNFINISHED);
+    }
+    if (mayLoseWork) {
+      discard();
+    }
+    return isDiscarded ? null : rollbackFenced();
   }
 
   Object abort(Action action) throws SQLException {
@@ -381,6 +408,9 @@ final class Transactions {
   }
 
   private Object executeInTransaction(SqlText sql, Action action) throws SQLException {
+    if (!seesBoundaries && !open.isFenced() && Managers.manage(coverage.pool)) {
+      throw Coverage.Gap.MANAGED.refusal();
+    }
     ThreadLocks caller = client.threadLocks();
     caller.unflushed.forEach(hold -> open.keep(hold, caller));
     return fenced(sql, action);

@@ -93,6 +93,21 @@ class JpaTest {
   }
 
   @Test
+  void lockIsRefusedWhileAViewsEntitiesCouldHideThePreviousWrite() {
+    inTransaction(entities -> underLock(() -> entities.persist(purchase())));
+    try (EntityManager view = factory.createEntityManager()) {
+      TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(view));
+      underLock(() -> view.find(Purchase.class, order));
+      var error = assertThrows(IllegalStateException.class, lock::lock);
+      assertTrue(error.getMessage().contains("open-in-view=false"), error.getMessage());
+      view.clear();
+      underLock(() -> view.find(Purchase.class, order));
+    } finally {
+      TransactionSynchronizationManager.unbindResource(factory);
+    }
+  }
+
+  @Test
   void changeUnderALostLockIsNotFlushedUnderTheNextToken() {
     Consumer<EntityManager> work =
         entities -> {

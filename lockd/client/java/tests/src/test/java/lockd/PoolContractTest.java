@@ -264,7 +264,7 @@ class PoolContractTest {
         runSteps();
         if (commits && source == direct) {
           // lockd reports the commit of an aborted transaction, which pgjdbc passes in silence.
-          send(db, "select 1");
+          send(db, "select 2");
         }
         use(commits ? Connection::commit : Connection::rollback);
       } finally {

@@ -90,7 +90,7 @@ public class WebShop {
 
   @Bean
   InitializingBean queryAtTheStart(JdbcTemplate jdbc) {
-    return () -> jdbc.execute("select 1");
+    return () -> jdbc.execute("select 2");
   }
 
   @EventListener
@@ -128,7 +128,7 @@ public class WebShop {
 
     @Scheduled(fixedDelay = 3_600_000)
     public void poll() {
-      System.out.println("the schedule has read " + jdbc.queryForObject("select 1", Long.class));
+      System.out.println("the schedule has read " + jdbc.queryForObject("select 2", Long.class));
     }
   }
 
