@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from lockd import _forgotten, _lockd
-from lockd._context import Binding
+from lockd._context import Binding, on_acquire
 from lockd._decorator import decorate, fill_name
 from lockd._errors import Error, widen_outcome
 from lockd._fencing import Fencing
@@ -191,6 +191,8 @@ class Acquisition(Fencing):
     def _bind(self, hold: Hold) -> Binding:
         binding = Binding(hold, hold.turn, is_lent=self._wanted.lends)
         hold.keep_until_release()
+        for renew in on_acquire:
+            renew(hold)
         return binding
 
     def _keep(self, hold: Hold) -> Lock:

@@ -25,6 +25,8 @@ _IS_MARKED_WHILE: ContextVar[Callable[[], bool]] = ContextVar("lockd_condition",
 # all outer bindings for each block.
 _PROBE: ContextVar[None] = ContextVar("lockd_probe")
 
+# Functions that keep an ORM's cache from hiding the writes of a lock's previous holder.
+on_acquire: list[Callable[[Hold], None]] = []
 # Functions that let a lock join an ORM's unflushed changes before its block ends.
 on_unbind: list[Callable[[Hold], None]] = []
 

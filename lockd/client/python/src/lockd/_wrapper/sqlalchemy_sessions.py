@@ -1,6 +1,11 @@
-"""Keeps a lock for the changes that a SQLAlchemy session has not flushed when its block ends."""
+"""Follows the SQLAlchemy sessions of a lock's holder.
+
+It keeps a lock for the changes that a session has not flushed when the block ends, and tells
+`sqlalchemy_cache` of each new lock.
+"""
 
 import weakref
+from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
@@ -8,10 +13,11 @@ from typing import Any
 from sqlalchemy import event, orm
 
 from lockd._carried import Joined
-from lockd._context import on_unbind
+from lockd._context import bound, on_acquire, on_unbind
 from lockd._coroutines import run
 from lockd._hold import Hold, release_all
 from lockd._waiting import current_actor
+from lockd._wrapper import sqlalchemy_cache
 lazy from lockd._wrapper.wire import Wire
 
 # The dialects of the wrapped engines, each with its engine's option `strict`.
@@ -25,7 +31,9 @@ _UNFLUSHED: weakref.WeakKeyDictionary[orm.Session, _Unflushed] = weakref.WeakKey
 def watch(dialect: object, *, strict: bool) -> None:
     wrapped_dialects[dialect] = strict
     if _join_changes not in on_unbind:
+        on_acquire.append(_distrust_caches)
         on_unbind.append(_join_changes)
+        sqlalchemy_cache.watch()
         event.listen(orm.Session, "after_transaction_create", _note_use)
         event.listen(orm.Session, "after_attach", _note_use)
         event.listen(orm.Session, "before_flush", _before_flush)
@@ -45,15 +53,27 @@ class _Unflushed(Joined):
 def _note_use(session: orm.Session, _: object) -> None:
     used, entry = _USED.get(), (weakref.ref(session), weakref.ref(current_actor()))
     if entry not in used:
-        others = (it for it in used if (other := it[0]()) is not None and other.in_transaction())
-        _USED.set((*others, entry))
+        _USED.set((*(it for it in used if _is_in_use(it[0]())), entry))
+
+
+def _is_in_use(session: orm.Session | None) -> bool:
+    return session is not None and (session.in_transaction() or bool(session.identity_map))
+
+
+def _own_sessions() -> Iterator[orm.Session]:
+    for reference, actor in _USED.get():
+        if (session := reference()) is not None and actor() is current_actor():
+            yield session
+
+
+def _distrust_caches(hold: Hold) -> None:
+    for session in _own_sessions():
+        sqlalchemy_cache.distrust(session, hold, wrapped_dialects)
 
 
 def _join_changes(hold: Hold) -> None:
-    for reference, actor in _USED.get():
-        session = reference()
-        is_own = session is not None and actor() is current_actor()
-        if is_own and hold.permits_writes and (binds := _changed_binds(session)):
+    for session in _own_sessions():
+        if hold.permits_writes and (binds := _changed_binds(session)):
             if session not in _UNFLUSHED:
                 _UNFLUSHED[session] = _Unflushed(session)
             _UNFLUSHED[session].is_async = any(it.dialect.is_async for it in binds)
@@ -71,7 +91,10 @@ def _changed_binds(session: orm.Session) -> set[Any]:
 
 
 def _before_flush(session: orm.Session, *_: object) -> None:
-    if (unflushed := _UNFLUSHED.get(session)) is None:
+    unflushed = _UNFLUSHED.get(session)
+    kept = unflushed.holds if unflushed else []
+    sqlalchemy_cache.check_flush(session, [*kept, *(it.hold for it in bound())])
+    if unflushed is None:
         return
     for bind in _changed_binds(session):
         pooled: Any = session.connection(bind_arguments={"bind": bind}).connection
