@@ -6,6 +6,7 @@ package lockd
 import (
 	"context"
 	"log/slog"
+	"regexp"
 	"slices"
 	"sync"
 
@@ -16,11 +17,16 @@ import (
 // or reword the errors of their own statements.
 var noLockWarning sync.Once
 
+// healthCheck matches a query that reads no data, and so needs no lock.
+var healthCheck = regexp.MustCompile(`(?i)^\s*select\s+1\s*(;\s*)?$`)
+
 // passes reports whether a statement may run without a ticket, and goes straight to the driver.
 func (c *wrappedConn) passes(ctx context.Context, text string) bool {
 	isChecked := func(lent lentLock) bool { return !lent.isSkipped() }
-	if c.condition == closed || c.scope != nil || c.hasNothing(ctx) ||
-		slices.ContainsFunc(c.lentBy(ctx), isChecked) || c.checkEndedBlocks(ctx) != nil {
+	if c.condition == closed || c.scope != nil || slices.ContainsFunc(c.lentBy(ctx), isChecked) {
+		return false
+	}
+	if !healthCheck.MatchString(text) && (c.hasNothing(ctx) || c.checkEndedBlocks(ctx) != nil) {
 		return false
 	}
 	// The server may be unknown, and the rules for MySQL are the more cautious ones.

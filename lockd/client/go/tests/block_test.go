@@ -73,7 +73,7 @@ func TestWorkOfAFormerLeaderIsRefused(t *testing.T) {
 			inTerm = context.WithoutCancel(ctx)
 			return failure(j.db.ExecContext(ctx, j.write))
 		}))
-	expect(t, failure(j.db.ExecContext(inTerm, "SELECT 1")), lockd.ErrUnlocked)
+	expect(t, failure(j.db.ExecContext(inTerm, "SELECT 2")), lockd.ErrUnlocked)
 	j.expectUnfenced(t, lockd.WithoutLocks(inTerm))
 }
 
@@ -84,7 +84,7 @@ func TestWorkAfterAnyOtherEndIsRefused(t *testing.T) {
 		func(context.Context, *lockd.Lock) error { panic(errWork) },
 		func(context.Context, *lockd.Lock) error { runtime.Goexit(); return nil },
 	} {
-		err := failure(j.db.ExecContext(j.inherit(unlocked, fail), "SELECT 1"))
+		err := failure(j.db.ExecContext(j.inherit(unlocked, fail), "SELECT 2"))
 		expect(t, err, lockd.ErrUnlocked)
 		contains(t, err, "its block failed")
 	}
@@ -93,11 +93,11 @@ func TestWorkAfterAnyOtherEndIsRefused(t *testing.T) {
 		lent = lock.Lend(ctx)
 		return nil
 	})
-	expect(t, failure(j.db.ExecContext(lent, "SELECT 1")), lockd.ErrUnlocked)
+	expect(t, failure(j.db.ExecContext(lent, "SELECT 2")), lockd.ErrUnlocked)
 	closed := j.inherit(unlocked, func(context.Context, *lockd.Lock) error {
 		return j.client.Close()
 	})
-	expect(t, failure(j.db.ExecContext(closed, "SELECT 1")), lockd.ErrClosed)
+	expect(t, failure(j.db.ExecContext(closed, "SELECT 2")), lockd.ErrClosed)
 }
 
 func TestWorkAfterALossThatOnlyTheReleaseFindsIsRefused(t *testing.T) {
@@ -113,7 +113,7 @@ func TestWorkAfterALossThatOnlyTheReleaseFindsIsRefused(t *testing.T) {
 	})
 	expect(t, err, lockd.ErrLost)
 	equal(t, lockd.OutcomeOf(err), lockd.Unknown)
-	expect(t, failure(j.db.ExecContext(inherited, "SELECT 1")), lockd.ErrLost)
+	expect(t, failure(j.db.ExecContext(inherited, "SELECT 2")), lockd.ErrLost)
 }
 
 func TestLeaderReportsALossThatOnlyTheReleaseFinds(t *testing.T) {
@@ -150,14 +150,14 @@ func TestNewGrantReplacesOnlyEndedGrantsOfItsName(t *testing.T) {
 	ctx = both.Lend(ctx)
 	check(both.Unlock(ctx))
 	ctx = must(j.client.Lock(ctx, names[0])).Context()
-	expect(t, failure(j.db.ExecContext(ctx, "SELECT 1")), lockd.ErrUnlocked)
+	expect(t, failure(j.db.ExecContext(ctx, "SELECT 2")), lockd.ErrUnlocked)
 	ctx = must(j.client.Lock(ctx, names[1])).Context()
-	must(j.db.ExecContext(ctx, "SELECT 1"))
+	must(j.db.ExecContext(ctx, "SELECT 2"))
 
 	first := must(j.client.Lock(ctx, t.Name(), lockd.Permits(2)))
 	ctx = must(j.client.Lock(first.Context(), t.Name(), lockd.Permits(2))).Context()
 	first.SimulateLoss()
-	expect(t, failure(j.db.ExecContext(ctx, "SELECT 1")), lockd.ErrLost)
+	expect(t, failure(j.db.ExecContext(ctx, "SELECT 2")), lockd.ErrLost)
 }
 
 func TestLateStatementsLogOneWarningInAProcess(t *testing.T) {
@@ -185,7 +185,7 @@ func playLate() {
 			late = ctx
 			return nil
 		}))
-		must(db.ExecContext(late, "SELECT 1"))
+		must(db.ExecContext(late, "SELECT 2"))
 	}
 	select {
 	case <-logged:

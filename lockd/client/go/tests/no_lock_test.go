@@ -44,7 +44,7 @@ func TestEachCallWithoutAContextIsRefusedBeforeItRuns(t *testing.T) {
 			check(conn.Close())
 			inTx := func(tx *sql.Tx) error { return failure(tx.Exec(insert)) }
 			for _, err := range []error{
-				failure(db.Exec(insert)), failure(number(db.QueryRow("SELECT 1"))),
+				failure(db.Exec(insert)), failure(number(db.QueryRow("SELECT 2"))),
 				failure(db.Exec("COMMIT; " + insert)), failure(prepared.Exec()), failure(prepared.Query()),
 				transact(ctx, db, nil, inTx), transact(unlocked, db, nil, inTx),
 			} {
@@ -79,14 +79,14 @@ func TestPoolThatIsNotStrictRunsWorkWithoutAContextInEachForm(t *testing.T) {
 		from(lockd.NewConnector(inner, lax).Driver()),
 	} {
 		defer db.Close()
-		expect(t, failure(db.Exec("SELECT 1")))
+		expect(t, failure(db.Exec("SELECT 2")))
 	}
 	for _, db := range []*sql.DB{
 		from(j.db.Driver()),
 		sql.OpenDB(lockd.NewConnector(lockd.NewConnector(inner, lax), lockd.Strict(true))),
 	} {
 		defer db.Close()
-		expectNoLock(t, failure(db.Exec("SELECT 1")))
+		expectNoLock(t, failure(db.Exec("SELECT 2")))
 	}
 }
 
@@ -103,7 +103,7 @@ func TestWithoutLocksDropsCancellationOnlyWithALock(t *testing.T) {
 
 func TestBlockOfASharedLockCountsAsABlock(t *testing.T) {
 	j := newJob(t, "pgx")
-	read := func(ctx context.Context) error { return failure(j.db.ExecContext(ctx, "SELECT 1")) }
+	read := func(ctx context.Context) error { return failure(j.db.ExecContext(ctx, "SELECT 2")) }
 	outlive := func(parent context.Context, work blockWork) (inherited context.Context) {
 		j.client.WithLock(parent, t.Name(), func(ctx context.Context, lock *lockd.Lock) error {
 			inherited = ctx
@@ -131,7 +131,7 @@ func TestSharedGrantDoesNotReplaceAnEndedExclusiveOne(t *testing.T) {
 	j := newJob(t, "pgx")
 	check(j.lock.Unlock(j.ctx))
 	shared := must(j.client.Lock(j.ctx, j.lock.Name(), lockd.Shared()))
-	expect(t, failure(j.db.ExecContext(shared.Context(), "SELECT 1")), lockd.ErrUnlocked)
+	expect(t, failure(j.db.ExecContext(shared.Context(), "SELECT 2")), lockd.ErrUnlocked)
 }
 
 func TestWorkAfterANormalEndIsRefusedOutsideWithoutLocks(t *testing.T) {
@@ -144,5 +144,15 @@ func TestWorkAfterANormalEndIsRefusedOutsideWithoutLocks(t *testing.T) {
 			contains(t, err, fmt.Sprintf("the block of lock %q has ended", j.lock.Name()))
 		}
 		must(j.db.ExecContext(lockd.WithoutLocks(late), j.plainInsert()))
+	})
+}
+
+func TestAHealthCheckNeedsNoLock(t *testing.T) {
+	forEachDriver(t, func(t *testing.T, j *job) {
+		for _, probe := range []string{"SELECT 1", " select 1;\n"} {
+			equal(t, must(number(j.db.QueryRow(probe))), 1)
+		}
+		expectNoLock(t, failure(j.db.Exec("SELECT 1 FROM ledger")))
+		expectNoLock(t, failure(j.db.Exec("SELECT 1; "+j.write)))
 	})
 }

@@ -236,7 +236,7 @@ func (e *poolExecution) expectRefusal(ctx context.Context, s step) {
 	}
 	mayBeLost := s.kind == "outlive" && e.note != nil
 	for _, err := range []error{
-		e.pool.exec(ctx, e.insert(s.rows...)), failure(e.pool.number(ctx, "SELECT 1")),
+		e.pool.exec(ctx, e.insert(s.rows...)), failure(e.pool.number(ctx, "SELECT 2")),
 	} {
 		if !errors.Is(err, lockd.ErrNoLock) && !(mayBeLost && errors.Is(err, lockd.ErrLost)) {
 			e.t.Errorf("%s with %s: got the error %v", s.kind, e.user.name, err)
@@ -304,7 +304,7 @@ func admitSuccessor(t *testing.T, d *database, next *lockd.Lock) {
 	db := must(lockd.Open(d.driver, fmt.Sprintf(d.dsn, d.gateway)))
 	defer db.Close()
 	eventually(t, "the successor is admitted", func() bool {
-		_, err := db.ExecContext(next.Context(), "SELECT 1")
+		_, err := db.ExecContext(next.Context(), "SELECT 2")
 		if err != nil && !errors.Is(err, lockd.ErrFenceUnavailable) {
 			t.Error(err)
 		}

@@ -97,7 +97,11 @@ const MYSQL_STOPS: Record<string, RegExp> = {
  */
 const PLAIN_STRINGS = /(?:[^;'"`$#/-]*'[^'\\]*'(?!')){1,1000}/y;
 
+/** The query of a health check. */
+const PROBE = /^\s*select\s+1\s*(?:;\s*)?$/i;
+
 export class Script {
+  readonly #text: string;
   readonly heads: string[];
   readonly effects: Effect[];
   readonly steps: Step[];
@@ -106,6 +110,7 @@ export class Script {
     const [patterns, unknown] = isMysql
       ? [OF_MYSQL, 'opaque' as const]
       : [OF_POSTGRES, 'work' as const];
+    this.#text = text;
     this.heads = headsOf(text, isMysql);
     this.effects = this.heads.map((head) => patterns.find(([it]) => it.test(head))?.[1] ?? unknown);
     this.steps = this.effects.map((it, at) => stepOf(it, this.heads[at] ?? '', isMysql));
@@ -122,7 +127,7 @@ export class Script {
 
   /** Whether the text touches no data, so that a strict pool runs it in any context. */
   get needsNoLock(): boolean {
-    return this.hasOnly('begin', 'commit', 'rollback', 'undo', 'setting');
+    return this.hasOnly('begin', 'commit', 'rollback', 'undo', 'setting') || PROBE.test(this.#text);
   }
 
   has(...steps: Step[]): boolean {

@@ -107,18 +107,31 @@ test("pg's callbacks, cursors, streams and added methods need a context too", as
   const pool = fence(Object.assign(pgPool(ofPostgres), { add }));
   const db = await pool.connect();
   test.after(() => Promise.all([db.release(), pool.end()]));
-  const original = new Cursor('SELECT 1');
+  const original = new Cursor('SELECT 2');
   db.query(original);
   await assert.rejects(original.read(1), NOTHING);
   const ways = [
     () => pool.add(),
-    () => new Promise((pass, fail) => db.query('SELECT 1', (it) => (it ? fail(it) : pass(it)))),
-    () => db.query(new Cursor('SELECT 1')).read(2),
-    () => db.query(new QueryStream('SELECT 1')).toArray(),
+    () => new Promise((pass, fail) => db.query('SELECT 2', (it) => (it ? fail(it) : pass(it)))),
+    () => db.query(new Cursor('SELECT 2')).read(2),
+    () => db.query(new QueryStream('SELECT 2')).toArray(),
   ];
   for (const way of ways) {
     await assert.rejects(way, NOTHING);
     await withoutLocks(way);
+  }
+});
+
+test('a health check needs no lock', async (test) => {
+  const pools = [
+    fence(pgPool(ofPostgres)),
+    fence(mysql.createPool(mysqlOptions(ofMariadb))).promise(),
+  ];
+  for (const pool of pools as { query(text: string): Promise<unknown>; end(): unknown }[]) {
+    test.after(() => pool.end());
+    await pool.query('SELECT 1');
+    await pool.query(' select 1;\n');
+    await assert.rejects(pool.query('SELECT 1 FROM items'), NOTHING);
   }
 });
 
@@ -128,11 +141,11 @@ test("mysql2's streams and prepared statements need a context, and a ping none",
   test.after(() => Promise.all([pool.promise().end(), db.promise().end()]));
   await db.promise().ping();
   await db.promise().reset();
-  const prepared = await db.promise().prepare('SELECT 1');
+  const prepared = await db.promise().prepare('SELECT 2');
   const ways = [
-    () => pool.promise().execute('SELECT 1'),
-    () => pool.query('SELECT 1').stream().toArray(),
-    () => db.query('SELECT 1').stream().toArray(),
+    () => pool.promise().execute('SELECT 2'),
+    () => pool.query('SELECT 2').stream().toArray(),
+    () => db.query('SELECT 2').stream().toArray(),
     () => prepared.execute([]),
   ];
   for (const way of ways) {
@@ -150,7 +163,7 @@ test('Sequelize leaks no connection after `authenticate` in `withoutLocks`', asy
   });
   test.after(() => sequelize.close());
   await withoutLocks(() => sequelize.authenticate());
-  const refuse = () => assert.rejects(sequelize.query('SELECT 1'), /has no lock/);
+  const refuse = () => assert.rejects(sequelize.query('SELECT 2'), /has no lock/);
   await Promise.all(Array.from({ length: 20 }, refuse));
   const [sessions] = await withoutLocks(() =>
     sequelize.query("SELECT pid FROM pg_stat_activity WHERE application_name = 'sequelize'"),

@@ -25,7 +25,7 @@ django.setup()
 
 def query() -> None:
     with connection.cursor() as cursor:
-        cursor.execute("select 1")
+        cursor.execute("select 2")
 
 
 def query_without_locks() -> None:

@@ -53,7 +53,7 @@ from django.test import TestCase
 class First(TestCase):
     def test_query(self):
         assert multiprocessing.parent_process()
-        connection.cursor().execute("select 1")
+        connection.cursor().execute("select 2")
 
 class Second(First):
     pass

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextvars
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -128,3 +130,21 @@ def test_strict_is_a_flag_that_an_engine_gets_once(engine: sqlalchemy.Engine) ->
         lockd.fence(engine, strict=False)
     with pytest.raises(TypeError, match="True or False"):
         lockd.fence(sqlalchemy.create_engine("sqlite://"), strict=None)
+
+
+def test_a_health_check_needs_no_lock(engine: sqlalchemy.Engine) -> None:
+    with engine.connect() as db:
+        assert [db.exec_driver_sql(it).scalar() for it in ("SELECT 1", " select 1;\n")] == [1, 1]
+        with pytest.raises(lockd.NoLock):
+            db.exec_driver_sql("select 1 from orders")
+
+
+def test_the_first_refusal_is_printed_without_any_set_up_of_logging() -> None:
+    program = """if True:
+        import concurrent.futures, lockd, sqlalchemy
+        engine = lockd.fence(sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool))
+        with concurrent.futures.ThreadPoolExecutor(2) as threads:
+            threads.map(lambda _: engine.connect().exec_driver_sql("select 2"), range(5))
+    """
+    job = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert job.stderr.count(b"NoLock") == 1, job.stderr

@@ -1,6 +1,7 @@
 """The locks that have joined a wrapped connection's transaction, and stay held until it ends."""
 
 import asyncio
+import logging
 import threading
 from collections.abc import Iterable
 from operator import attrgetter
@@ -13,6 +14,9 @@ from lockd._hold import Hold, first_reason, release_all
 from lockd._waiting import current_actor
 
 _LOSS = attrgetter("lost.reason")
+
+# Is taken by the process's first `NoLock`, and never released.
+_FIRST_NO_LOCK = threading.Lock()
 
 _RELEASED = "it was released before this work ended"
 _FAILED = (
@@ -160,9 +164,9 @@ class Carried(Joined):
                     return False
                 if binding.hold in self.holds:
                     self.refused = binding.hold
-                raise NoLock(_OUTLIVED.format(binding.hold.name))
+                raise _no_lock(_OUTLIVED.format(binding.hold.name))
         if not (has_locks or bindings or is_unlocked_allowed(strict=strict)):
-            raise NoLock(_NO_LOCK)
+            raise _no_lock(_NO_LOCK)
         return True
 
     def check_commit(self) -> None:
@@ -192,6 +196,13 @@ class Carried(Joined):
                 self.has_met_loss = True
                 advice = ", so call its `release()`" if hold.binding else ""
                 raise refusal([hold], reason + advice)
+
+
+def _no_lock(text: str) -> NoLock:
+    """Build a refusal, and log the first one, because a future that nobody reads hides it."""
+    if _FIRST_NO_LOCK.acquire(blocking=False):
+        logging.getLogger("lockd").warning("NoLock: %s. Only the first such error is logged.", text)
+    return NoLock(text)
 
 
 def refusal(holds: list[Hold], reason: str) -> LockLost:

@@ -5,6 +5,7 @@ unchanged, because pools and ORMs recognize a broken connection by them.
 """
 
 import os
+import re
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -27,6 +28,7 @@ from lockd._wrapper.statements import COMMITS, HARMLESS, POSTGRES, Kind, combine
 from lockd._wrapper.wire import Status, Wire
 
 _VERIFIED = "lockd_fences_transactions"
+_HEALTH_CHECK = re.compile(r"\s*select\s+1\s*(?:;\s*)?", re.IGNORECASE)
 
 
 class Fence:
@@ -107,7 +109,7 @@ class Fence:
             await self._finish(Outcome.UNKNOWN)
         if call.kind in COMMITS:
             await self._before_commit()
-        elif call.kind not in HARMLESS and not self.is_paused and (holds := self._reserve(call)):
+        elif self._needs_context(call) and (holds := self._reserve(call)):
             if call.kind is Kind.SCRIPT:
                 raise cannot_fence("a string whose statements are not all in one transaction")
             if await self._prepare(call):
@@ -180,6 +182,12 @@ class Fence:
     def _accepts_work(self) -> bool:
         """Return whether a transaction is open, and is not known to have failed."""
         return self.wire.status() in (Status.OPEN, Status.UNREPORTED)
+
+    def _needs_context(self, call: Call) -> bool:
+        if call.kind in HARMLESS or self.is_paused:
+            return False
+        has_locks = self.carried.holds or bound()
+        return bool(has_locks or not _HEALTH_CHECK.fullmatch(self.wire.text(call.statement) or ""))
 
     def _reserve(self, call: Call) -> list[Hold]:
         """Return the locks for a statement, and defer their release until it has run."""
