@@ -11,7 +11,7 @@ from lockd._context import Binding, on_acquire
 from lockd._decorator import decorate, fill_name
 from lockd._errors import Error, widen_outcome
 from lockd._fencing import Fencing
-from lockd._hold import Hold, check_not_deferred, release_kept_for_tests, take_deferred
+from lockd._hold import Hold, check_not_deferred, release_all, release_kept_for_tests, take_deferred
 from lockd._lock import Lock
 from lockd._refusals import is_stale, lock_lost_and_driver_error, may_be_fence
 from lockd._waiting import current_actor, wait, wait_async
@@ -177,6 +177,12 @@ class Acquisition(Fencing):
         hold = Hold(held, session, self._sessions)
         hold.request = self._identity
         hold.waits_for_release = self._options.get("wait_for_release", True)
+        try:
+            for renew in on_acquire:
+                renew(hold)
+        except BaseException:
+            release_all([hold], waits=False)
+            raise
         return hold
 
     def _request(self, session: _lockd.Session) -> _lockd.Operation[_lockd.Held]:
@@ -191,8 +197,6 @@ class Acquisition(Fencing):
     def _bind(self, hold: Hold) -> Binding:
         binding = Binding(hold, hold.turn, is_lent=self._wanted.lends)
         hold.keep_until_release()
-        for renew in on_acquire:
-            renew(hold)
         return binding
 
     def _keep(self, hold: Hold) -> Lock:

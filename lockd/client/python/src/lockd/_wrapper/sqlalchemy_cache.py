@@ -9,15 +9,23 @@ import weakref
 from collections.abc import Container, Iterable
 from contextlib import suppress
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
-from sqlalchemy import event, inspect, orm
+from sqlalchemy import Column, event, inspect, orm
 
 from lockd._errors import InvalidArgument
 lazy from lockd._hold import Hold
 
-# For each instance of an `AsyncSession`, the columns that were loaded before each lock.
-_OUTDATED: weakref.WeakKeyDictionary[Any, dict[Hold, set[str]]] = weakref.WeakKeyDictionary()
+
+class _Earlier(NamedTuple):
+    """The state of an `AsyncSession`'s instance when a lock began."""
+
+    # The columns that have not been loaded again since.
+    loaded: set[str]
+    changes: dict[str, object]
+
+
+_OUTDATED: weakref.WeakKeyDictionary[Any, dict[Hold, _Earlier]] = weakref.WeakKeyDictionary()
 
 
 def watch() -> None:
@@ -35,7 +43,9 @@ def distrust(session: orm.Session, hold: Hold, dialects: Container[object]) -> N
             dialect = session.get_bind(mapper).dialect
             if dialect in dialects and mapper.version_id_col is None:
                 keys = {mapper.get_property_by_column(it).key for it in mapper.primary_key}
-                return {it.key for it in mapper.column_attrs} - keys, dialect.is_async
+                # A `query_expression` would not be loaded again.
+                stored = (it for it in mapper.column_attrs if isinstance(it.columns[0], Column))
+                return {it.key for it in stored} - keys, dialect.is_async
         return set(), False
 
     deleted = session.deleted
@@ -46,21 +56,27 @@ def distrust(session: orm.Session, hold: Hold, dialects: Container[object]) -> N
             continue
         if is_async:
             earlier = _OUTDATED.get(state, {}).items()
-            _OUTDATED[state] = {it: names for it, names in earlier if not it.is_released}
-            _OUTDATED[state][hold] = loaded
+            _OUTDATED[state] = {it: known for it, known in earlier if not it.is_released}
+            _OUTDATED[state][hold] = _Earlier(
+                loaded, _changes(state, is_deleted=instance in deleted)
+            )
         elif instance not in deleted and (unchanged := loaded & state.unmodified):
             # Without the names, this would also expire the changed instances that it cascades to.
             session.expire(instance, unchanged)
 
 
 def check_flush(session: orm.Session, holds: list[Hold]) -> None:
-    """Refuse to write an instance that is older than one of these locks."""
+    """Refuse a change that was made under one of these locks, to an instance from before it."""
     if not (holds and _OUTDATED):
         return
-    changed = (it for it in session.dirty if session.is_modified(it, include_collections=False))
-    for instance in (*changed, *session.deleted):
-        outdated = _OUTDATED.get(inspect(instance), {})
-        if hold := next((it for it in holds if outdated.get(it)), None):
+    deleted = session.deleted
+    for instance in (*session.dirty, *deleted):
+        state = inspect(instance)
+        for hold in holds:
+            loaded, earlier = _OUTDATED.get(state, {}).get(hold, (None, {}))
+            changes = _changes(state, is_deleted=instance in deleted) if loaded else {}
+            if all(key in earlier and earlier[key] is it for key, it in changes.items()):
+                continue
             raise InvalidArgument(
                 f"this {type(instance).__name__} was loaded before lock {hold.name}, and may lack "
                 "the previous holder's changes, so nothing was flushed: call `await "
@@ -68,6 +84,14 @@ def check_flush(session: orm.Session, holds: list[Hold]) -> None:
             )
 
 
+def _changes(state: Any, *, is_deleted: bool) -> dict[str, object]:
+    """Return the assigned values, even those that equal the loaded ones, except collections."""
+    mapper = state.mapper
+    keys = {*mapper.column_attrs.keys(), *(it.key for it in mapper.relationships if not it.uselist)}
+    changes = {key: state.dict.get(key) for key in keys - state.unmodified}
+    return changes | ({"": None} if is_deleted else {})
+
+
 def _renew(state: Any, names: Iterable[str] | None) -> None:
-    for outdated in _OUTDATED.get(state, {}).values():
-        outdated.difference_update(set(outdated) if names is None else names)
+    for loaded, _ in _OUTDATED.get(state, {}).values():
+        loaded.difference_update(set(loaded) if names is None else names)
