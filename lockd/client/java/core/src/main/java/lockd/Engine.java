@@ -12,9 +12,9 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
+import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
@@ -52,6 +52,14 @@ final class Engine {
   final Executor threads =
       new ThreadPoolExecutor(
           0, Integer.MAX_VALUE, 1, TimeUnit.SECONDS, new SynchronousQueue<>(), Engine::daemon);
+
+  /** The context of each thread that uses the client. */
+  final ThreadLocal<ThreadLocks> threadLocks = ThreadLocal.withInitial(ThreadLocks::new);
+
+  /** One platform thread, which ends when it is idle. */
+  private final Executor errands =
+      new ThreadPoolExecutor(
+          0, 1, 1, TimeUnit.SECONDS, new LinkedBlockingQueue<>(), Engine::daemon);
 
   /** The time that the cell has for its first answer to a call, milliseconds. */
   final long timeout;
@@ -146,23 +154,11 @@ final class Engine {
     if (Thread.holdsLock(this)) {
       return enter(action, false);
     } else if (Thread.currentThread().isVirtual()) {
-      return applyOnPlatformThread(action);
+      // The renewals would queue behind a virtual thread that gets the monitor, but no carrier.
+      return new Errand<>(this, action).runOn(errands);
     }
     synchronized (turnstile) {
       return enter(action, true);
-    }
-  }
-
-  /** The renewals would queue behind a virtual thread that gets the monitor, but no carrier. */
-  private <T> T applyOnPlatformThread(LongFunction<T> action) {
-    try {
-      return CompletableFuture.supplyAsync(() -> apply(action), threads).join();
-    } catch (CompletionException e) {
-      if (e.getCause() instanceof Error error) {
-        throw error;
-      }
-      // The caller's stack shows the place of the failed call.
-      throw (RuntimeException) e.getCause().fillInStackTrace();
     }
   }
 

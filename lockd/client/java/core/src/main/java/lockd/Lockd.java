@@ -37,13 +37,15 @@ import lockd.Wants.Mode;
  */
 public final class Lockd implements AutoCloseable {
   final Engine engine;
-  private final ThreadLocal<ThreadLocks> threads = ThreadLocal.withInitial(ThreadLocks::new);
 
   /** Whether any transaction can present this client's tickets. */
   volatile boolean hasFence;
 
   /** Whether a pool has refused a statement for lack of a lock. */
   final AtomicBoolean hasLoggedNoLock = new AtomicBoolean();
+
+  /** Whether the client has logged a connection that was closed in a fenced transaction. */
+  final AtomicBoolean hasLoggedUnfinished = new AtomicBoolean();
 
   private Lockd(Engine engine) {
     this.engine = engine;
@@ -206,7 +208,7 @@ public final class Lockd implements AutoCloseable {
   }
 
   ThreadLocks threadLocks() {
-    return threads.get();
+    return engine.threadLocks.get();
   }
 
   Runnable withContext(Context context, Runnable task) {

@@ -19,7 +19,8 @@ final class Transactions {
   private static final String CLOSED_UNFINISHED =
       "a connection was closed in a fenced transaction, so lockd has ended its session, and the"
           + " server rolls back. Commit or roll back before you close it. If a transaction manager"
-          + " commits later, wrap the data source that the manager itself uses";
+          + " commits later, wrap the data source that the manager itself uses. This is"
+          + " logged once.";
 
   /** A call of the driver. */
   interface Action {
@@ -346,7 +347,8 @@ final class Transactions {
    */
   private Object endUnfinished() throws SQLException {
     boolean mayLoseWork = !seesBoundaries || open.mayHaveWritten();
-    if (mayLoseWork && !isDiscarded && !open.hasLostLock()) {
+    boolean isExpected = isDiscarded || open.hasLostLock();
+    if (mayLoseWork && !isExpected && !client.hasLoggedUnfinished.getAndSet(true)) {
       Engine.LOG.log(System.Logger.Level.WARNING, CLOSED_UNFINISHED);
     }
     if (mayLoseWork) {

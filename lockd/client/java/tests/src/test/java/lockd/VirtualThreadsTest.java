@@ -69,6 +69,9 @@ class VirtualThreadsTest {
   void virtualThreadNeverQueuesForTheMonitorOfTheRenewals() throws Exception {
     Callable<Boolean> ask = () -> client.engine.apply(_ -> Thread.currentThread().isVirtual());
     assertEquals(false, threads.submit(ask).get());
+    Callable<Boolean> hasOwnContext =
+        () -> client.engine.apply(_ -> client.threadLocks()) == client.threadLocks();
+    assertTrue(threads.submit(hasOwnContext).get());
     client.close();
     threads.submit(() -> assertThrows(LockdException.class, client.exclusive("a")::acquire)).get();
   }
