@@ -166,6 +166,19 @@ for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg }
   }
 }
 
+test('a custom format of mysql2 gets nested rows as they were at the call', async (test) => {
+  const queryFormat = (text: string, values: unknown[]) => mysql.format(text, values as never);
+  const db = await fence(mysql).createConnection({ ...mysqlOptions(ofMariadb), queryFormat });
+  test.after(() => db.end());
+  const row = [1, 2];
+  const [rows] = await own.withLock('parameters/rows', {}, () => {
+    const sent = db.query('SELECT CONCAT? AS it', [[row]]);
+    row[0] = 9;
+    return sent;
+  });
+  assert.deepEqual(rows, [{ it: '12' }]);
+});
+
 for (const [version, module] of Object.entries({ newest: mysql, lowest: lowest.mysql })) {
   for (const way of ['pool', 'connection', 'connection with names']) {
     for (const method of ['query', 'execute'] as const) {

@@ -94,8 +94,11 @@ export function queryReader(core: Formatter): Reader {
     const isFlat = !isObject(values) || (isPlain(values) && !Object.values(values).some(isObject));
     // A custom format would run twice, and an old `format` ignores the statement's own options.
     const isCustom = namedPlaceholders !== undefined && core.format.length < 3;
+    if (isFlat && Array.isArray(values)) {
+      return fixed([options, [...values]]);
+    }
     if (isFlat || isCustom || core.config.queryFormat) {
-      return fixed(mapped(given, flatCopy));
+      return fixed(mapped(given, (it) => known(it)));
     }
     const [text, escaped] = [core.format(sql, values, namedPlaceholders), core.escape("\\'")];
     const formatted = isObject(options) ? { ...options, sql: text, values: [] } : text;
@@ -145,31 +148,31 @@ function isPlain(value: object): boolean {
   return [Array.prototype, Object.prototype, null].includes(Object.getPrototypeOf(value));
 }
 
-/** Copies a list of parameters, or a plain object with named ones. */
-function flatCopy(values: unknown): unknown {
-  if (Array.isArray(values)) {
-    return Array.from(values, known);
+/** Copies exact dates, buffers, arrays and plain objects, and leaves any other value alone. */
+function known(value: unknown, copies = new Map<object, unknown>()): unknown {
+  if (!isObject(value) || copies.has(value)) {
+    return isObject(value) ? copies.get(value) : value;
   }
-  if (!isObject(values) || !isPlain(values)) {
-    return known(values);
+  const prototype = Object.getPrototypeOf(value);
+  if (prototype === Date.prototype && Reflect.ownKeys(value).length === 0) {
+    return new Date(Number(value));
   }
-  const members = Object.getOwnPropertyDescriptors(values);
+  if (prototype === Buffer.prototype) {
+    return Buffer.from(value as unknown as Buffer);
+  }
+  const members = isPlain(value) ? Object.getOwnPropertyDescriptors(value) : undefined;
+  // A method may depend on the object's identity.
+  if (!members || Object.values(members).some((it) => typeof it.value === 'function')) {
+    return value;
+  }
+  const copy = Array.isArray(value) ? new Array(value.length) : Object.create(prototype);
+  copies.set(value, copy);
   for (const [name, { enumerable = false }] of Object.entries(members)) {
-    members[name] = { value: known(values[name]), enumerable };
+    if (!(name === 'length' && Array.isArray(value))) {
+      Object.defineProperty(copy, name, { value: known(value[name], copies), enumerable });
+    }
   }
-  return Object.create(Object.getPrototypeOf(values), members);
-}
-
-/** Copies a value of exactly the class `Date` or `Buffer`, and leaves any other alone. */
-function known(value: unknown): unknown {
-  switch (isObject(value) && Object.getPrototypeOf(value)) {
-    case Date.prototype:
-      return Reflect.ownKeys(value as Date).length === 0 ? new Date(value as Date) : value;
-    case Buffer.prototype:
-      return Buffer.from(value as Buffer);
-    default:
-      return value;
-  }
+  return copy;
 }
 
 /** Reads a parameter of the binary protocol, and notes the time of a date that it cannot copy. */
