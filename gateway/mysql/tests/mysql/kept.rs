@@ -3,9 +3,7 @@
 
 use std::sync::Arc;
 
-use gateway_fixtures::mysql::{
-    MysqlBed, assert_stale, code, is_mysql, number, refused, run, run_all,
-};
+use gateway_fixtures::mysql::{MysqlBed, assert_stale, is_mysql, number, refused, run, run_all};
 use gateway_fixtures::mysql_raw::{RawMysql, query, read_packet};
 use gateway_fixtures::stall::Stall;
 use gateway_fixtures::{in_time, until};
