@@ -134,7 +134,11 @@ async fn a_database_forgets_its_marks_as_the_guide_says() {
     shell.gateway = shell.etcd.serve(shell.bed.settings(), &shell.bed.dir);
     let refusal = app(&shell, &holder.ticket()).await.err();
     assert_eq!(refusal.unwrap().code, "FN001");
-    shell.run(forget).unwrap();
+    let flag = "--backups-prepared";
+    assert!(shell.run(forget).unwrap_err().contains(flag));
+    let (password, install) = (forget.lines().next(), forget.lines().last());
+    let repeated = format!("{}\n{} {flag}", password.unwrap(), install.unwrap());
+    shell.run(&repeated).unwrap();
     shell.gateway = shell.etcd.serve(shell.bed.settings(), &shell.bed.dir);
     let mut app = app(&shell, &holder.ticket()).await.unwrap();
     app.run("update orders set state = 2 where id = 1").await;

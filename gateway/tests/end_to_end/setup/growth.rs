@@ -14,14 +14,14 @@ use super::{assert_says, last_line};
 const CONFIG: &str = "--config=etc/lockd/gateway.toml";
 
 pub(super) fn a_machine_is_maintained_and_grows(mut fleet: Fleet) {
-    // The job can now read every table, as a role for backups does.
-    fleet.sql("grant select on orders to job");
     let machine = fleet.machine(1);
     let ports = Vec::from_iter(free_ports(4).unwrap().iter().map(u16::to_string));
     let flags = ["--ca=ca.pem", "--listen", &ports[0], "--metrics", &ports[1]];
     let said = setup(&machine, 0, &fleet.admin_url(), &flags);
     assert_says(&said, "warning: no gateway runs yet");
-    let dumps = said.matches("note: pg_dump of the whole database").count();
+    let dumps = said
+        .matches("note: tools that read the whole database")
+        .count();
     assert_eq!(dumps, fleet.kind.choose(1, 0));
     a_gateway_keeps_its_ports(&fleet, &machine, &ports[1]);
     a_listener_without_a_status_draws_a_warning(&fleet, &machine, &ports[0]);

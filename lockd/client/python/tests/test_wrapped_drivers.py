@@ -259,8 +259,10 @@ def test_an_async_session_releases_the_lock_of_its_unflushed_changes(
 
     async def scenario() -> None:
         async with sqlalchemy.ext.asyncio.AsyncSession(library.pool) as session:
-            row = await session.get(Order, 42)
             async with client.lock("orders/42") as lock:
+                row = await session.get(Order, 42)
+                session.sync_session.expire_on_commit = False
+                await session.commit()
                 sqlalchemy.orm.attributes.flag_modified(row, "shipped")
             assert client.who(lock.name) is not None
             await getattr(session, end)()

@@ -82,21 +82,24 @@ fn follow_page(render: &str) {
     let install = &spec_of("Job", "lockd-install")["template"]["spec"];
     let mounts = mount(dir, "install", install);
     shell(dir, "rm install/config/{cert,key}.pem");
-    let install = || {
-        succeed(contained(
-            &cluster,
-            CLIENT,
-            &install["containers"][0],
-            &mounts,
-        ))
+    let install = |flags: &[&str]| {
+        let mut command = contained(&cluster, CLIENT, &install["containers"][0], &mounts);
+        command.args(flags).stdin(Stdio::null());
+        command
     };
-    install();
+    let stop = Said::of(Process::start(install(&[])).wait());
+    assert!(
+        stop.err.contains("gateway.backupsPrepared=true"),
+        "{}",
+        stop.err
+    );
+    succeed(install(&["--backups-prepared"]));
 
     let nodes = &spec_of("StatefulSet", "lockd")["template"]["spec"];
     let _nodes = [1, 2, 3].map(|node| start_pod(&cluster, node, nodes));
     let _gateway = start_gateway(&cluster, spec_of("Deployment", "lockd-gateway"));
     // Each upgrade runs the Job again.
-    install();
+    succeed(install(&[]));
 
     let job = &spec_of("CronJob", "nightly")["jobTemplate"]["spec"];
     let pod = &job["template"]["spec"];
