@@ -61,7 +61,7 @@ class SpringBootTest {
       List<Long> expected = LongStream.range(0, 2 * REQUESTS).boxed().toList();
       Programs.until(() -> Interpreter.numbers(db, rows.formatted(base)).equals(expected));
       assertEquals(REQUESTS / LOCKED_EVERY, database.ledger(order).size());
-      shop.await("the schedule has read 1");
+      shop.await("the schedule has read 2");
     } finally {
       browsers.shutdownNow();
     }
