@@ -265,19 +265,19 @@ pub const LOST_WORK_TIME: Duration = Duration::from_secs(15);
 /// The age from which a gateway asks the lock service about a transaction's grant.
 pub const LASTING_WORK_TIME: Duration = Duration::from_secs(1);
 
-/// Pause between two looks at the holders in the fence.
+/// Pause between two queries for the fence's open work, which find lost holders.
 pub const HOLDERS_PAUSE: Duration = Duration::from_secs(2);
 
-/// Longest pause after a look at the holders has failed, as each does in the fence of 0.11.0.
+/// Longest pause after that query has failed, as it always does on the fence of 0.11.0.
 pub(crate) const HOLDERS_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The most grants that one look at the holders lists.
+/// The most grants that one query for the fence's open work returns.
 pub const HOLDERS_LISTED_MAX: usize = 10_000;
 
 /// The most queries about holders that are in flight to the lock service.
 pub(crate) const HOLDERS_QUERIES_MAX: usize = 8;
 
-/// How long one look at the holders waits for the lock service.
+/// How long one search for lost holders waits for the lock service.
 pub(crate) const HOLDERS_QUERY_TIME: Duration = Duration::from_secs(3);
 
 /// How long a gateway remembers a grant that no connection uses.

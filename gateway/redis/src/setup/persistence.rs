@@ -61,7 +61,8 @@ pub(crate) fn obstacle(
     (what, remedy)
 }
 
-/// Warns of the one stop that cannot be foreseen, because the test would replace the file.
+/// Warns that the `aclfile` may be read-only. Only `ACL SAVE` shows that, and it rewrites the file,
+/// so an installation that stops anyway does not try it.
 pub(crate) fn untested() -> Obstacle {
     let what = "the next run also stops if the server cannot write its `aclfile`";
     let remedy = "if that file is read-only, add --users-unsaved, and save the users yourself";

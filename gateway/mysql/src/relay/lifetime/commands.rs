@@ -23,8 +23,8 @@ pub(in super::super) enum Step {
     Release,
     /// The command waits for a rollback, and is then refused if there is an error for it.
     Abandon(Option<Refused>),
-    /// The command changes the tickets, and first waits for the end of those that have outlasted a
-    /// commit. The flag is set if it presents none.
+    /// The command presents or withdraws tickets. It waits until the gateway has released the
+    /// earlier ones, whose work the server has committed implicitly.
     Replace {
         is_withdrawal: bool,
     },

@@ -357,7 +357,7 @@ impl Answer {
         }
     }
 
-    /// Sets the flag of an open transaction wherever autocommit is off, or everywhere.
+    /// Marks each status as inside a transaction if autocommit is off, or `BEGIN` was sent.
     pub(super) fn open_implicit_transaction(&mut self, is_after_begin: bool) {
         for packet in &mut self.0 {
             if let Packet::Status(bytes) = packet
